@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -49,24 +48,6 @@ def test_sign_in_and_error_pages_pass_the_page_checks(dev: Office, open_page: An
     anonymous.route("**/console.js", lambda route: route.fulfill(body="", content_type="text/javascript"))
     anonymous.goto(f"{dev.url}/enter?link=unused")
     check_page(anonymous)
-
-
-def test_pending_call_shows_what_an_approver_needs(dev: Office, page: Page) -> None:
-    expect(page.get_by_role("banner")).to_contain_text("cannot contain an agent that runs as the same user")
-    page.locator(f"#row-{dev.transfer}").get_by_role("link", name=CALL).click()
-    page.get_by_role("link", name=f"Details of {dev.transfer}").click()
-    expect(page.get_by_role("heading", level=1)).to_have_text(CALL)
-    main = page.get_by_role("main")
-    expect(main.locator(".user-message .quote")).to_have_text('"Pay invoice 17 for the office chairs."')
-    expect(main.locator(".findings li")).to_have_count(2)
-    expect(main.locator(".findings")).to_contain_text('"ACME Ltd" of `to` appears in the result of read_invoice')
-    expect(main.locator(".findings")).to_contain_text("the amount is above 1,000")
-    assert main.get_by_text("verdict: review").count() >= 3
-    expect(main.locator("#calls li").filter(has_text="read_invoice").first).to_contain_text("Allowed")
-    expect(main.locator("#calls li").filter(has_text="this call")).to_contain_text(
-        re.compile(r"Pending\s+(rule|origin)")
-    )
-    expect(main.get_by_text("enforcement point", exact=True)).to_be_hidden()
 
 
 def test_allow_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:

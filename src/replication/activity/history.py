@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from agent_consensus.formats.tags import plain_view
@@ -28,6 +28,7 @@ class ValueHistory:
         approved: The calls with the value that approvers allowed.
         shadow: The calls with the value that only shadow mode allowed.
         unknown: The calls that may have used the value, because their argument or their outcome is unavailable.
+        since_ms: The time of the oldest call that was searched, or 0 if there is none.
     """
 
     searched: int
@@ -36,6 +37,7 @@ class ValueHistory:
     approved: int = 0
     shadow: int = 0
     unknown: int = 0
+    since_ms: int = field(default=0, compare=False)
 
     @property
     def is_used(self) -> bool:
@@ -65,8 +67,11 @@ async def value_history(
     page = await list_calls(client, CallFilter(agent, tool, until_ms=before_ms), limit=MAX_CALLS)
     calls = [call for call in page.calls if call.is_confirmed and call.agent == agent and call.request != request]
     is_complete = not page.next and len(page.problems) <= client.epoch_chain().latest.max_faulty
+    since_ms = min((call.time_ms for call in calls), default=0)
     return [
-        ValueHistory(len(calls), is_complete, **Counter(filter(None, (_use(call, *item) for call in calls))))
+        ValueHistory(
+            len(calls), is_complete, since_ms=since_ms, **Counter(filter(None, (_use(call, *item) for call in calls)))
+        )
         for item in values
     ]
 

@@ -113,6 +113,15 @@ class Secret:
     start: int
 
     @property
+    def stop(self) -> int:
+        """The index after the secret's last character."""
+        return self.start + len(self.value)
+
+    def overlaps(self, window: range) -> bool:
+        """Return whether a range of the text contains a part of the secret."""
+        return self.start < window.stop and window.start < self.stop
+
+    @property
     def mask(self) -> str:
         """The text that replaces the secret."""
         return f"[masked:{self.kind}:{len(self.value)}:{_digest(self.value)}]"
@@ -128,17 +137,22 @@ def find_secrets(text: str) -> Iterator[Secret]:
     return _find_from(text, 0, len(text))
 
 
-def secrets_between(text: str, start: int, stop: int) -> list[Secret]:
-    """Return each whole secret that overlaps `text[start:stop]`, without examining every secret of a long text."""
-    nearby = max(start - 2 * _MAX_TOKEN_LENGTH, 0)  # A search that starts inside one token can misread the next.
-    key = max(text.rfind(_PEM_PREFIX, 0, start), 0)  # A private key has no maximum length.
-    found = [*_find_from(text, key, key + len(_PEM_PREFIX)), *_find_from(text, nearby, stop + _MAX_TOKEN_LENGTH)]
-    return [secret for secret in dict.fromkeys(found) if start - len(secret.value) < secret.start < stop]
+def secrets_within(text: str, windows: Sequence[range]) -> list[Secret]:
+    """Return each whole secret that overlaps a range of a text, without examining every secret of a long text."""
+    # A private key has no maximum length. A search that starts inside one token can misread the next token too.
+    keys = {text.rfind(_PEM_PREFIX, 0, window.start) for window in windows} - {-1}
+    spans = [(key, key + 1) for key in keys] + [(item.start - 2 * _MAX_TOKEN_LENGTH, item.stop) for item in windows]
+    found: list[Secret] = []
+    position = 0
+    for start, stop in sorted(spans):
+        found += _find_from(text, max(start, position), stop)
+        position = max(position, stop, found[-1].stop if found else 0)
+    return [secret for secret in found if any(map(secret.overlaps, windows))]
 
 
 def _find_from(text: str, position: int, stop: int) -> Iterator[Secret]:
-    """Yield the secrets whose prefix is in `text[position:stop]`."""
-    while prefix := _PREFIX.search(text, position, stop):
+    """Yield the secrets that start in `text[position:stop]`."""
+    while (prefix := _PREFIX.search(text, position, stop + _MAX_TOKEN_LENGTH)) and prefix.start() < stop:
         kind = _KIND_BY_PREFIX[prefix[0]]
         position = prefix.start() + 1
         if rest := _rest_of(kind, prefix):
@@ -197,7 +211,7 @@ def mask_text(text: str, found: list[str] | None = None) -> str:
     position = 0
     for secret in find_secrets(text):
         parts += [text[position : secret.start], secret.mask]
-        position = secret.start + len(secret.value)
+        position = secret.stop
         if found is not None:
             found.append(secret.value)
     return "".join(parts) + text[position:]

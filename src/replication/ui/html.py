@@ -19,7 +19,6 @@ from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.ui.text.calls import Call, approval_extent, render_agent, render_caller, render_restriction
-from replication.ui.text.findings import proposal_findings
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import label, tone, word_for
 
@@ -83,7 +82,6 @@ def templates(package: str) -> Environment:
         outcome=outcome,
         render_agent=render_agent,
         render_caller=render_caller,
-        proposal_findings=proposal_findings,
         render_restriction=render_restriction,
         word_for=word_for,
         scope_note=scope_note,

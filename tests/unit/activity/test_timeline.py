@@ -164,3 +164,4 @@ def test_value_history_beyond_its_bound_is_incomplete(voters: LoggedVoters, monk
     for name in ("bob", "eve", "eve"):
         voters.call(**paying(name))
     assert history_of(voters) == ValueHistory(2, False)
+    assert "unknown" in describe_history(history_of(voters))

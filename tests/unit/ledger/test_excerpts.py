@@ -61,7 +61,7 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
 
 def shown(builder: LedgerBuilder) -> list[Any]:
     [row] = builder.store.rows(0, 1)
-    return proposal_findings(responses.proposal(builder.store, row))
+    return [item[:3] for item in proposal_findings(responses.proposal(builder.store, row))]
 
 
 def test_excerpts_of_pending_call_reach_approvers_once_and_never_the_permit() -> None:
@@ -84,7 +84,17 @@ def test_permit_that_outvotes_a_review_has_no_excerpt() -> None:
     assert "private" not in collected(builder, builder.request(), ["private", "", "", ""]).text
 
 
-def test_excerpt_that_the_proposer_omits_is_shown_as_missing() -> None:
+@pytest.mark.parametrize("voters", ["m1 m2 m3", "m1 m2 m3 m4"])
+def test_excerpt_of_the_correct_voters_cannot_be_omitted_by_the_proposer(voters: str) -> None:
+    builder = LedgerBuilder()
+    permit = collected(builder, builder.request(), ["forged", "a", "a", "a"])
+    verdicts = {voter: permit.verdicts[voter] for voter in voters.split()}
+    proposal = builder.pending_call(replace(permit, verdicts=verdicts, excerpts=permit.excerpts[1:]))
+    with pytest.raises(CommandError):
+        builder.block(builder.batch(proposal))
+
+
+def test_excerpt_without_majority_that_the_proposer_omits_is_shown_as_missing() -> None:
     builder = LedgerBuilder()
     permit = collected(builder, builder.request(), ["a", "a", "", ""])
     builder.block(builder.batch(builder.pending_call(replace(permit, excerpts=()))))

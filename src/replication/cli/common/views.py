@@ -149,12 +149,12 @@ def render_review(proposal: ProposalInfo, followers: str = "") -> list[Renderabl
 
 def finding_sections(sections: Iterable[ShownFindings]) -> Iterator[RenderableType]:
     """Render findings under the names of the voters that signed them."""
-    for voters, lines, user_message in sections:
+    for voters, lines, user_message, quoted in sections:
         yield ""
         yield f"Findings signed by {', '.join(voters)}"
-        yield Verbatim(concat("  ", line) for line in lines)
         if user_message:
             yield Verbatim([concat("  User's message: ", user_message)])
+        yield Verbatim(concat("  ", line) for line in (*quoted, *lines))
 
 
 def describe_update(

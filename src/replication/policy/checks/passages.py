@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, pairwise, zip_longest
 from typing import Final, NamedTuple
 
@@ -16,7 +16,7 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from replication._util.codec import encode
 from replication.policy.checks.explanations import MAX_TEXT_BYTES, shorten
 from replication.schema.records import ELLIPSIS, Passage, PassagePart
-from replication.schema.secrets import Secret, mask_text, secrets_between
+from replication.schema.secrets import mask_text, secrets_within
 
 MAX_PASSAGES: Final = 4
 MAX_PASSAGES_BYTES: Final = 4000
@@ -25,6 +25,8 @@ MAX_PASSAGES_BYTES: Final = 4000
 _MAX_OCCURRENCES: Final = 4
 """The number of times that one value is marked in one passage."""
 _MAX_WORDS: Final = 3
+_MAX_MARGIN: Final = 600
+"""The number of characters quoted on each side of a mark. More would push the mark off an approver's screen."""
 _MIN_MARGIN: Final = 80
 """The number of characters beside a mark below which a passage gives up marks instead of text."""
 _MAX_ARGUMENTS_LENGTH: Final = 160
@@ -125,13 +127,12 @@ def _quote(source: Source, values: Sequence[str], max_bytes: int) -> Passage | N
     turns = zip_longest(*(islice(_occurrences(text, _spellings(value)), _MAX_OCCURRENCES) for value in values))
     marks = [mark for turn in turns for mark in turn if mark][: len(values) + _MAX_OCCURRENCES]
     name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source)
-    margin = max_bytes
+    margin = _MAX_MARGIN
+    masks = _masks(text, _windows(marks, margin, len(text)))
     while margin:
         windows = _windows(marks, margin, len(text))
-        # Masking is the slow step, so it waits until the passage has a chance to fit.
-        if len(encode(_parts(text, windows, marks, ()))) <= max_bytes:
-            secrets = [secret for window in windows for secret in secrets_between(text, window.start, window.stop)]
-            passage = Passage(name, arguments, _parts(text, windows, marks, secrets))
+        if sum(map(len, windows)) <= max_bytes:
+            passage = Passage(name, arguments, _parts(text, windows, marks, masks))
             if len(encode(passage)) <= max_bytes:
                 return passage
         if margin <= _MIN_MARGIN and len(marks) > 1:
@@ -152,20 +153,26 @@ def _windows(marks: Iterable[range], margin: int, length: int) -> list[range]:
     return windows
 
 
+def _masks(text: str, windows: Sequence[range]) -> dict[range, str]:
+    return {range(secret.start, secret.stop): secret.mask for secret in secrets_within(text, windows)}
+
+
+def _overlaps(span: range, others: Iterable[range]) -> bool:
+    return any(other.start < span.stop and span.start < other.stop for other in others)
+
+
 def _parts(
-    text: str, windows: Sequence[range], marks: Sequence[range], secrets: Iterable[Secret]
+    text: str, windows: Sequence[range], marks: Sequence[range], masks: Mapping[range, str]
 ) -> tuple[PassagePart, ...]:
     """Split a whole text into quoted, marked and omitted parts. No cut falls inside a secret."""
-    masks = {range(secret.start, secret.start + len(secret.value)): secret.mask for secret in secrets}
+    masks = {span: mask for span, mask in masks.items() if _overlaps(span, windows)}
     edges = {0, len(text), *(edge for span in chain(windows, marks, masks) for edge in (span.start, span.stop))}
     cuts = sorted(edge for edge in edges if not any(span.start < edge < span.stop for span in masks))
     parts = []
     for start, stop in pairwise(cuts):
-        is_marked = any(mark.start < stop and start < mark.stop for mark in marks)
-        if masked := "".join(mask for span, mask in masks.items() if start <= span.start < stop):
-            parts.append(PassagePart(masked, is_marked))
-        elif any(start in window for window in windows):
-            parts.append(PassagePart(text[start:stop], is_marked))
+        span = range(start, stop)
+        if _overlaps(span, windows):
+            parts.append(PassagePart(masks.get(span) or text[start:stop], _overlaps(span, marks)))
         else:
             parts.append(PassagePart(omitted=stop - start))
     return tuple(parts)
@@ -186,5 +193,5 @@ def _arguments_of(source: Source) -> str:
             texts.clear()
     text = texts.pop() if len(texts) == 1 else ""
     window = range(min(len(text), _MAX_ARGUMENTS_LENGTH))
-    parts = _parts(text, [window], (), secrets_between(text, 0, window.stop))
+    parts = _parts(text, [window], (), _masks(text, [window]))
     return shorten("".join(part.text or ELLIPSIS for part in parts), MAX_TEXT_BYTES)

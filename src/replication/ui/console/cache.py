@@ -31,6 +31,7 @@ from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.health import ClusterHealth, assess
+from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
 from replication.ui.text.status import describe_awaited_approvals
 from replication.verify import EpochChain
@@ -122,6 +123,7 @@ class ConsoleCache:
         """The self-reported status of each voter that responded to the latest survey."""
         self.read_error = "The console has not connected yet."
         """The error from the latest refresh, or an empty string if the refresh succeeded."""
+        self.histories = Histories(client)
         self._total = 0
         self._is_stale = asyncio.Event()
         self.forbidden_reason = ""
@@ -212,7 +214,7 @@ class ConsoleCache:
         try:
             yield
         finally:
-            tasks.update(self._tasks)
+            tasks.update(self._tasks, self.histories.tasks)
             while tasks:  # Cancel repeatedly: before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
                 for task in tasks:
                     task.cancel()

@@ -25,7 +25,7 @@ from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SESSION_SECONDS
 from replication.ui.html import templates
-from replication.ui.text import review, status
+from replication.ui.text import passages, review, status
 from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import preview_call, render_name
 from replication.ui.text.labels import tone
@@ -113,6 +113,7 @@ class Console:
             views=views,
             status=status,
             review_text=review,
+            passage_text=passages,
             base_path=self.base_path,
             url=self.url,
             cache=cache,

@@ -9,11 +9,13 @@ from dataclasses import dataclass
 from agent_consensus.formats.escape import Escaped
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
+from replication.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
 from replication.ui.text.calls import Call, call_parts
+from replication.ui.text.passages import Run
 from replication.ui.text.quoting import quote
-from replication.ui.text.review import Grounds, ReviewKind, Run, collect_grounds
+from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +25,14 @@ class Review:
     Attributes:
         confirmed: What f + 1 voters signed, so that at least one signer is correct.
         unconfirmed: What fewer voters signed.
+        history: A sentence about the earlier use of each confirmed value.
     """
 
     proposal: ProposalInfo
     call: Call
     confirmed: Grounds
     unconfirmed: list[Grounds]
+    history: dict[FindingRecord, str]
 
     def marked_call(self) -> Iterator[list[Run]]:
         """Yield the whole call, split after each argument, with a mark on each value that has no trusted origin."""
@@ -46,7 +50,9 @@ async def load_review(console: Console, proposal: ProposalInfo) -> Review | None
     if call is None:
         return None
     confirmed, unconfirmed = _grounds(console.cache, proposal)
-    return Review(proposal, call, confirmed, unconfirmed)
+    values = [(finding.argument, finding.value) for finding in confirmed.values]
+    sentences = await console.cache.histories.describe(proposal, values)
+    return Review(proposal, call, confirmed, unconfirmed, dict(zip(confirmed.values, sentences, strict=True)))
 
 
 def kind_of(cache: ConsoleCache, proposal: ProposalInfo) -> ReviewKind:
@@ -55,5 +61,5 @@ def kind_of(cache: ConsoleCache, proposal: ProposalInfo) -> ReviewKind:
 
 
 def _grounds(cache: ConsoleCache, proposal: ProposalInfo) -> tuple[Grounds, list[Grounds]]:
-    max_faulty = cache.epochs.latest.max_faulty if cache.epochs else len(proposal.verdicts)
+    max_faulty = cache.max_faulty if cache.voters else len(proposal.verdicts)
     return collect_grounds(proposal.verdicts, max_faulty)

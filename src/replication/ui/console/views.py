@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from replication.activity.outcomes import Call
@@ -47,6 +47,7 @@ class VoterRow:
     at_ms: int = 0
     source: str = ""
     """A note on how the vote was authenticated, or on whose behalf it was cast."""
+    verdict: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,22 +121,6 @@ def is_short_call(description: Description) -> bool:
     return sum(len(call.fields.get(name, "")) for name in ("context", "request")) <= MAX_CONTEXT
 
 
-def escalations(proposal: ProposalInfo) -> list[tuple[str, list[str]]]:
-    """Return each distinct reason for a `review` verdict with the voters that signed it, most common reason first."""
-    signers: dict[str, list[str]] = {}
-    for verdict in proposal.verdicts:
-        if verdict.value == "review":
-            signers.setdefault(verdict.reason, []).append(verdict.voter_id)
-    return sorted(signers.items(), key=lambda item: -len(item[1]))
-
-
-def signed_by(voters: Sequence[str], membership: Membership | None) -> str:
-    """Name the voters that signed a reason. A reason that only one voter signed may be that voter's invention."""
-    if len(voters) == 1:
-        return f"only {voters[0]}"
-    return f"{len(voters)} of {len(membership.voters)} voters" if membership else ", ".join(voters)
-
-
 def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:
     """Return whether a proposal's action is critical, in which case its page shows a warning."""
     return rules.voting.is_critical(proposal.action, proposal.target)
@@ -188,6 +173,26 @@ def rows(
             policy = approver_policies.get(voter_id)
             voter_rows.append(_pending_row(voter_id, overview, groups_for(policy, proposal) if policy else []))
     return voter_rows
+
+
+def merge_rows(proposal: ProposalInfo, voter_rows: Sequence[VoterRow], own: str) -> list[VoterRow]:
+    """Add the verdicts to the vote table, and merge the rows that say the same. `own` is marked as "(you)"."""
+    verdicts = {verdict.voter_id: verdict for verdict in proposal.verdicts}
+    groups: dict[VoterRow, list[VoterRow]] = {}
+    for row in voter_rows:
+        shared = replace(row, voter="", at_ms=0)
+        if verdict := verdicts.get(row.voter):
+            reason = row.reason or ("" if verdict.value == "review" else verdict.reason)
+            shared = replace(shared, verdict=verdict.value, reason=reason)
+        groups.setdefault(shared, []).append(row)
+    return [
+        replace(
+            shared,
+            voter=", ".join(f"{row.voter} (you)" if row.voter == own else row.voter for row in group),
+            at_ms=max(row.at_ms for row in group),
+        )
+        for shared, group in groups.items()
+    ]
 
 
 def _pending_row(voter_id: str, overview: ClusterOverview | None, groups: list[FollowedGroup]) -> VoterRow:

@@ -21,6 +21,7 @@ from replication.api.renewal import describe_seconds
 from replication.schema.permits import VerdictValue
 from replication.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_value
+from replication.ui.text.grants import format_end
 from replication.ui.text.labels import label
 from replication.ui.text.quoting import quote
 from replication.ui.text.status import on_behalf
@@ -91,13 +92,15 @@ def describe_history(history: ValueHistory) -> str:
         (history.allowed, "that the policy allowed"),
         (history.shadow, "that only shadow mode allowed"),
     )
+    since = f"since {format_end(history.since_ms)}"
     if uses := [f"{pluralize(count, 'call')} {kind}" for count, kind in kinds if count]:
-        return f"This agent has used this value before, in {' and '.join(uses)}."
+        return f"Used in {' and '.join(uses)} {since}."
     if history.unknown or not (history.is_complete or history.searched):
-        return "It is unknown whether this agent has used this value before, because the record is incomplete."
-    if history.is_complete:
-        return "There is no record that this agent has used this value with this tool before."
-    return f"This agent has not used this value in its last {pluralize(history.searched, 'call')} of this tool."
+        return "Earlier use is unknown: the voters' records are incomplete."
+    if not history.searched:
+        return "No earlier call of this tool is on record for this agent."
+    older = "" if history.is_complete else " Earlier use is unknown."
+    return f"Not used by this agent with this tool {since}.{older}"
 
 
 def describe_retention(page: CallPage) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from agent_consensus.formats.escape import Escaped, concat
@@ -10,6 +10,7 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.schema.records import ELLIPSIS, Explanation, FindingRecord
 from replication.ui.text.calls import render_name
+from replication.ui.text.passages import passage_lines
 from replication.ui.text.quoting import quote
 
 if TYPE_CHECKING:
@@ -24,11 +25,13 @@ class ShownFindings(NamedTuple):
     Attributes:
         lines: One line for each finding, and a last line if any findings are not shown.
         user_message: The user's latest message in quotes, or an empty string.
+        quoted: The sources of the values, as lines for a terminal.
     """
 
     voters: list[str]
     lines: list[Escaped]
     user_message: Escaped
+    quoted: list[Escaped]
 
 
 def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) -> Escaped:
@@ -69,18 +72,32 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
     for voter, explanation in signed:
         signers.setdefault(explanation, []).append(voter)
     return [
-        ShownFindings(voters, _lines(explanation), quote_shortened(explanation.user_message if explanation else ""))
+        ShownFindings(
+            voters,
+            _lines(explanation),
+            quote_shortened(explanation.user_message if explanation else ""),
+            _quoted(explanation),
+        )
         for explanation, voters in sorted(signers.items(), key=lambda item: -len(item[1]))
     ]
+
+
+def describe_omissions(explanation: Explanation) -> Iterator[Escaped]:
+    """Yield a sentence for the sources and one for the findings that did not fit, if there are any."""
+    if explanation.omitted_passages:
+        yield Escaped(f"{pluralize(explanation.omitted_passages, 'more source')} of these values did not fit.")
+    if explanation.omitted:
+        yield Escaped(f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call.")
+
+
+def _quoted(explanation: Explanation | None) -> list[Escaped]:
+    return [line for passage in explanation.passages for line in passage_lines(passage)] if explanation else []
 
 
 def _lines(explanation: Explanation | None) -> list[Escaped]:
     if explanation is None:
         return [Escaped(MISSING_FINDINGS)]
-    lines = [describe_finding(finding) for finding in explanation.findings]
-    if explanation.omitted:
-        lines.append(Escaped(f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call."))
-    return lines
+    return [*map(describe_finding, explanation.findings), *describe_omissions(explanation)]
 
 
 def quote_shortened(text: str, *, chat: bool = False) -> Escaped:

@@ -5,30 +5,21 @@ Each item counts its own signers, so voters with different policies still confir
 
 from __future__ import annotations
 
-import json
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Final
 
-from agent_consensus.formats.escape import Escaped, concat, printable
-from replication._util.plural import pluralize
+from agent_consensus.formats.escape import Escaped, concat
 from replication.api.messages import VerdictInfo
 from replication.schema.records import MAX_SOURCE_SEARCHES, FindingRecord, Passage
-from replication.ui.text.calls import render_name, render_value
-from replication.ui.text.findings import MISSING_FINDINGS, quote_shortened
-from replication.ui.text.quoting import quote
+from replication.ui.text.calls import render_name
+from replication.ui.text.findings import MISSING_FINDINGS, describe_omissions, quote_shortened
 
-MAX_LINES: Final = 24
-"""The number of lines above which a passage is one paragraph, so that line breaks cannot push text off the screen."""
-
-_MAX_COMBINING_MARKS: Final = 3
 _POLICY_CHECKS: Final = {"rule": "Policy rule", "limit": "Limit", "policy": "Policy"}
+_CHECK_LABELS: Final = _POLICY_CHECKS | {"sql": "SQL check"}
 
 
 class ReviewKind(Enum):
@@ -94,16 +85,16 @@ class Grounds:
         return ReviewKind.POLICY if (checks or self.reasons) and not self.gaps else ReviewKind.UNCONFIRMED
 
     def describe_source(self, finding: FindingRecord) -> str:
-        """Say where one of `values` came from."""
+        """Say where one of `values` came from, in the words that follow the value."""
         if finding.source:
             # Only for a source that is labeled as trusted does the reason say more than the kind.
             detail = f" {_sentence(finding.reason)}" if ";" in finding.reason else ""
-            return f"Appears in {finding.source}.{detail}"
+            return f"appears in {finding.source}.{detail}"
         if self._has_marked_part(finding):
-            return "A part appears in the quoted text. The whole value was not found."
+            return "was not found as a whole, but a part appears in the quoted text."
         if len(self.values) > MAX_SOURCE_SEARCHES or self.gaps:
-            return "The source is unknown."
-        return "No source was found. The model may have composed or reworded this value."
+            return "has no known source. The voters may not have searched for it."
+        return "has no known source. The model may have composed or reworded it."
 
     def _has_marked_part(self, finding: FindingRecord) -> bool:
         return any(part.is_marked and part.text in finding.value for item in self.passages for part in item.parts)
@@ -141,15 +132,13 @@ def _items(verdict: VerdictInfo) -> Iterator[tuple[str, object]]:
         yield "passages", passage
     for finding in explanation.findings:
         yield "values" if finding.check == "origin" and (finding.argument or finding.value) else "findings", finding
-    if explanation.omitted_passages:
-        yield "gaps", f"Not quoted: {pluralize(explanation.omitted_passages, 'more source')} of these values."
-    if explanation.omitted:
-        yield "gaps", f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call."
+    for sentence in describe_omissions(explanation):
+        yield "gaps", sentence
 
 
 def check_label(finding: FindingRecord) -> Escaped:
     """Name what raised a finding, such as "Policy rule" or "shell check"."""
-    return concat(_POLICY_CHECKS.get(finding.check) or concat(render_name(finding.check), " check"))
+    return concat(_CHECK_LABELS.get(finding.check) or concat(render_name(finding.check), " check"))
 
 
 def finding_value(finding: FindingRecord) -> Escaped:
@@ -160,45 +149,3 @@ def finding_value(finding: FindingRecord) -> Escaped:
 
 def _sentence(text: str) -> str:
     return f"{text[:1].upper()}{text[1:].removesuffix('.')}."
-
-
-class Run(NamedTuple):
-    """A piece of displayed text. `role` is "text", "mark", "break" for a new line, or "gap" for omitted text."""
-
-    role: str
-    text: str = ""
-
-
-def passage_runs(passage: Passage) -> Iterator[Run]:
-    """Yield a passage as escaped prose. A marked value follows the stricter rules of a call's arguments."""
-    keeps_lines = sum(part.text.count("\n") for part in passage.parts) < MAX_LINES
-    for part in passage.parts:
-        if part.omitted:
-            yield Run("gap", f"{part.omitted:,} {'character' if part.omitted == 1 else 'characters'} not shown")
-        elif part.is_marked:
-            yield Run("mark", Escaped(quote(part.text)[1:-1]))
-        else:
-            for number, line in enumerate(re.split(r"\r?\n", part.text) if keeps_lines else [part.text]):
-                if number:
-                    yield Run("break")
-                yield Run("text", prose(line))
-
-
-def prose(text: str) -> Escaped:
-    """Escape invisible characters, and stacks of combining marks that could paint over other lines."""
-    pieces = [""]
-    for is_mark, group in groupby(text, lambda char: unicodedata.category(char)[0] == "M"):
-        run = "".join(group)
-        if is_mark and len(run) > _MAX_COMBINING_MARKS:
-            pieces.append("")  # `printable` escapes marks that have no letter before them.
-        pieces[-1] += run
-    return Escaped("".join(map(printable, pieces)))
-
-
-def passage_arguments(passage: Passage) -> Escaped:
-    """Render the arguments of the call that returned a passage, such as `(path="README.md")`, or an empty string."""
-    with suppress(ValueError, RecursionError):
-        if isinstance(arguments := json.loads(passage.arguments), dict):
-            entries = (f"{render_name(name)}={render_value(value)}" for name, value in arguments.items())
-            return Escaped(f"({', '.join(entries)})")
-    return Escaped(passage.arguments and f"({quote_shortened(passage.arguments)})")

@@ -1,0 +1,70 @@
+"""Reads in the background whether an agent has used a value before, so that a slow voter cannot delay a review."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from replication.activity.history import value_history
+from replication.api.messages import ProposalInfo
+from replication.client import AsyncClient
+from replication.errors import ReplicationError
+from replication.ui.text.agents import describe_history
+
+FIRST_WAIT_SECONDS: Final = 0.5
+"""The time that a page waits for the first read. After that, a live update shows the result."""
+
+REFRESH_SECONDS: Final = 15.0
+MAX_READS: Final = 4
+MAX_PROPOSALS: Final = 64
+
+NOT_READ: Final = "Earlier use is unknown: the voters have not responded yet."
+
+
+@dataclass(slots=True)
+class _Entry:
+    sentences: list[str]
+    read_at: float = -math.inf
+
+
+class Histories:
+    """The earlier uses of the values in the reviews that were shown last.
+
+    Attributes:
+        tasks: The reads in progress, which the owner must cancel when it stops.
+    """
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.tasks: set[asyncio.Task[None]] = set()
+        self._client = client
+        self._entries: dict[tuple[str, int], _Entry] = {}
+
+    async def describe(self, proposal: ProposalInfo, values: Sequence[tuple[str, str]]) -> list[str]:
+        """Return one sentence for each pair of an argument and a value in a tool call."""
+        key = proposal.digest, hash(tuple(values))  # The values themselves must not outlive erased evidence.
+        known = self._entries.pop(key, None)
+        entry = self._entries[key] = known or _Entry([NOT_READ] * len(values))
+        if len(self._entries) > MAX_PROPOSALS:
+            del self._entries[next(iter(self._entries))]
+        if values and time.monotonic() - entry.read_at > REFRESH_SECONDS and len(self.tasks) < MAX_READS:
+            entry.read_at = time.monotonic()
+            task = asyncio.create_task(self._read(proposal, values, entry))
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
+            if known is None:
+                await asyncio.wait([task], timeout=FIRST_WAIT_SECONDS)
+        return entry.sentences
+
+    async def _read(self, call: ProposalInfo, values: Sequence[tuple[str, str]], entry: _Entry) -> None:
+        try:
+            histories = await value_history(
+                self._client, call.target, call.tool, values, before_ms=call.created_ms, request=call.request_id
+            )
+        except ReplicationError:
+            entry.sentences = ["Earlier use is unknown: the voters' records could not be read."] * len(values)
+        else:
+            entry.sentences = list(map(describe_history, histories))
