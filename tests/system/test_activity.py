@@ -158,6 +158,6 @@ def test_permits_with_log_arguments_off_stores_none_and_says_so(tmp_path: Path) 
         single.start()
         single.permits().permit("clerk", "pay", {"amount": 1, "to": "private-1"}, conversation="private-2")
         listing = single.acp("permits")
-        assert ("pay(…)" in listing.out, "permits.log_arguments" in listing.err) == (True, True)
+        assert ("pay(…)" in listing.out, "permits.log_arguments" in listing.err) == (True, True), listing
         stored = b"".join(file.read_bytes() for file in single.node_dir("node-1").glob("data/verdicts.db*"))
         assert (b"clerk" in stored, b"private-" in stored) == (True, False)
