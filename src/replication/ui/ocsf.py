@@ -1,6 +1,6 @@
 """The records of the decision log as events of the Open Cybersecurity Schema Framework (OCSF).
 
-`deploy/docs/operate/decision-logs.md` documents the mapping. Events contain no argument values, messages or evidence,
+`deploy/docs/reference/events.md` documents the mapping. Events contain no argument values, messages or evidence,
 except for governance changes, which the audit log stores permanently.
 """
 

@@ -17,7 +17,7 @@ import inspect
 import os
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -446,7 +446,7 @@ def _default_tables(config: NodeConfig) -> list[str]:
 
 
 def _lines(config: NodeConfig, omitted: set[str]) -> list[str]:
-    document = asdict(config, dict_factory=_without_unset)
+    document = _without_unset(config)
     return toml_lines({key: value for key, value in document.items() if key not in omitted}, _key_comments())
 
 
@@ -465,5 +465,11 @@ def _key_comments() -> dict[str, str]:
     return comments
 
 
-def _without_unset(settings: list[tuple[str, Any]]) -> dict[str, Any]:
-    return {key: value for key, value in settings if value is not False and value not in (None, "")}
+def _without_unset(settings: Any) -> dict[str, Any]:
+    """Convert a dataclass of settings to a table, without empty values and switches that are off by default."""
+    table = {}
+    for setting in fields(settings):
+        value = getattr(settings, setting.name)
+        if value not in (None, "") and not (value is False and setting.default is False):
+            table[setting.name] = _without_unset(value) if is_dataclass(value) else value
+    return table

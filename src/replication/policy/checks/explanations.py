@@ -11,8 +11,9 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.limits import truncate_text
 from replication.policy.checks.findings import Finding
+from replication.schema.call_details import shorten
 from replication.schema.grants import MAX_VALUE_BYTES
-from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
+from replication.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
 from replication.schema.secrets import mask_text
 
 MAX_NAME_BYTES: Final = 80
@@ -116,12 +117,3 @@ def _record(finding: Finding) -> FindingRecord:
 
 def _size(record: FindingRecord) -> int:
     return len(encode(record)) + len(b",")
-
-
-def shorten(text: str, max_bytes: int) -> str:
-    """Fit a text into `max_bytes` of JSON. Both ends remain, because the end of an address or a path matters most."""
-    text = text.encode(errors="replace").decode()
-    while (size := len(encode(text))) > max_bytes:
-        kept = len(text) * max_bytes // size // 2 - 1
-        text = text[:kept] + ELLIPSIS + text[-kept:]
-    return text

@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode
-from replication.policy.checks.explanations import MAX_TEXT_BYTES, shorten
+from replication.policy.checks.explanations import MAX_TEXT_BYTES
+from replication.schema.call_details import shorten
 from replication.schema.records import ELLIPSIS, Passage, PassagePart
 from replication.schema.secrets import mask_text, secrets_within
 

@@ -98,7 +98,12 @@ async def _show_agent(
     name = agent_name(request)
     details = await get_agent(console.client, name)
     agent_filter = AgentFilter.below(name)
-    page, calls = await asyncio.gather(_page(console, request, agent_filter), _recent_calls(console, name))
+    listed = {call.proposal_id for call in details.pending_calls}
+    page, calls, pending = await asyncio.gather(
+        _page(console, request, agent_filter),
+        _recent_calls(console, name),
+        console.cache.with_calls([item for item in console.cache.open if item.id in listed]),
+    )
     return console.render(
         request,
         "agent.html",
@@ -107,6 +112,7 @@ async def _show_agent(
         page=page,
         cursor=request.query_params.get("cursor", ""),
         calls=calls,
+        pending_arguments={item.id: item.evidence.get("arguments") for item in pending if item.evidence},
         agent_filter=agent_filter,
         parents=lineage(name)[1:-1][::-1],
         form=form or {},
