@@ -51,7 +51,7 @@ _LINES_SUFFIXES: Final = (".jsonl", *(f".jsonl{suffix}" for suffix in _OPENERS))
 class TraceError(OperatorError, reason="TRACE_INVALID"):
     """A trace file is unreadable or malformed, or the traces contain nothing to evaluate.
 
-    Correct the file and the line that the message names. The guide to `acp eval` describes the formats.
+    Correct the file and the line that the message names. `deploy/docs/reference/traces.md` describes the formats.
     """
 
 
