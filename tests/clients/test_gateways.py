@@ -115,9 +115,7 @@ def test_traefik_example_forwards_only_permitted_requests(site: Site, program: C
     assert site.executed() == [f"executed /transfers {body}" for body in bodies]
 
 
-def test_guide_forwards_only_transfer_to_known_recipient(
-    tmp_path: Path, program: Callable[[str], Path]
-) -> None:
+def test_guide_forwards_only_transfer_to_known_recipient(tmp_path: Path, program: Callable[[str], Path]) -> None:
     program("curl")
     front, bank, sidecar = (f"127.0.0.1:{port}" for port in pick_free_ports(3))
     (tmp_path / "routes.yaml").write_text(gateway_example("traefik-routes.yaml", {"8081": bank, "8091": sidecar}))
