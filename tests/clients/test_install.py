@@ -75,11 +75,11 @@ def test_install_page_followed_to_its_end_leaves_no_package_hook_or_state(clone:
         {upgrade}
         python -c 'import replication.upgraded'
 
-        unset XDG_STATE_HOME CLAUDE_CONFIG_DIR; export HOME="$1/home"; mkdir "$HOME"
+        (unset XDG_STATE_HOME CLAUDE_CONFIG_DIR; export HOME="$1/home"; mkdir "$HOME"
         acp sidecar hook claude-code --install --sidecar unix:/run/example.sock
         test -s ~/.claude/settings.json; test -d ~/.local/state/acp
         {remove_hook}
-        {remove_state}
+        {remove_state})
         {remove_packages}
     """
     run("bash", "-e", "-c", script, "bash", tmp_path)
