@@ -119,8 +119,8 @@ class PermitError(ReplicationError, reason="NO_PERMIT"):
 
     Attributes:
         reasons: The reason that each voter gave for not allowing the call, by the voter's name. The reason of an
-            approver who denied the call is under `@NAME`. A faulty voter can write anything here, so do not pass
-            these texts to a model.
+            approver who denied the call is under `@NAME`. After a denial in review, a voter's reason is included only
+            if f + 1 voters gave it.
         proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
     """
 

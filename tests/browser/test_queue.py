@@ -21,8 +21,18 @@ PRESS_ON_ARRIVAL = """id => new MutationObserver((_, observer) => {
   observer.disconnect();
   document.body.dispatchEvent(new KeyboardEvent("keydown", { key: "a", bubbles: true }));
 }).observe(document.body, { childList: true, subtree: true })"""
+MOVE_BUTTONS = """() => {
+  show(null, false); // The notice about stopped updates pushes the page down.
+  return getComputedStyle(document.getElementById("approve")).pointerEvents;
+}"""
 
 Queue = Callable[..., list[str]]
+
+
+@pytest.fixture
+def page(open_page: Callable[[], Page]) -> Page:
+    """Return an empty page, which `queue` then loads."""
+    return open_page()
 
 
 @pytest.fixture
@@ -68,6 +78,7 @@ def test_one_key_decides_a_call_and_shows_the_next_without_a_page_load(dev: Offi
     expect(page.locator("#voted")).to_have_text('Allowed restart(name="mail")')
     page.keyboard.down("a")  # The key is still down, so it repeats.
     page.keyboard.up("a")
+    assert page.evaluate("votes") == [second]
     page.keyboard.press("d")
     wait_for_calls(page, first)
     page.keyboard.type("radd a ticket instead")
@@ -118,6 +129,8 @@ def test_displayed_call_that_ends_is_not_replaced_by_the_next(dev: Office, page:
     wait_for_calls(page, second)
     expect(page.locator("#reason")).to_have_value("")
     assert page.evaluate("votes") == []
+    page.set_viewport_size({"width": 1280, "height": 1200})
+    assert page.evaluate(MOVE_BUTTONS) == "none"
 
 
 def test_slow_responses_neither_accept_a_key_nor_bring_back_an_earlier_call(page: Page, queue: Queue) -> None:

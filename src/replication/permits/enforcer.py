@@ -680,17 +680,17 @@ def _undecided_error(call: ToolCall, review: Review) -> PermitError:
 def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str], max_faulty: int) -> PermitError:
     """Create the error for a call that was denied in review.
 
-    The model reads its message, which therefore quotes a reason only if an approver signed it or f + 1 voters gave it.
-    It omits the attack mark, which is meant for the voters.
+    The model reads the message, and behind a gateway it can read `reasons` too. Both therefore have a reason only if an
+    approver signed it or f + 1 voters gave it. They omit the attack mark, which is meant for the voters.
     """
-    texts = {name: text for name, reason in reasons.items() if (text := reason.removeprefix(ATTACK_MARK).strip())}
+    cut = {name: reason.removeprefix(ATTACK_MARK).strip()[:MAX_QUOTED_REASON] for name, reason in reasons.items()}
+    texts = {name: text for name, text in cut.items() if text}
     of_approvers = {name: text for name, text in texts.items() if name.startswith(APPROVER)}
     of_voters = _shared_reasons({name: text for name, text in texts.items() if name not in of_approvers}, max_faulty)
-    quoted = sorted({text[:MAX_QUOTED_REASON] for text in of_voters.values()})
-    detail = ", ".join([f"{proposal_id} was denied in review", *quoted])
+    detail = ", ".join([f"{proposal_id} was denied in review", *sorted(set(of_voters.values()))])
     if of_approvers:
         detail += f" ({summarize_reasons(of_approvers)})"
-    return _error(PermitDeniedError, call, truncate_text(detail), reasons, proposal_id)
+    return _error(PermitDeniedError, call, truncate_text(detail), of_voters | of_approvers, proposal_id)
 
 
 def _shared_reasons(reasons: dict[str, str], max_faulty: int) -> dict[str, str]:

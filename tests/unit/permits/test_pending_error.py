@@ -50,7 +50,8 @@ def test_shared_findings_omit_what_one_voter_repeats(fast_signatures: None) -> N
 )
 def test_rejection_error_quotes_no_reason_of_a_single_voter(reasons: dict[str, str], quoted: str) -> None:
     error = _rejection_error(ToolCall(agent="agent", tool="pay", arguments=b"{}"), "prop-0001", reasons, max_faulty=1)
-    assert (str(error).partition("denied in review")[2], error.reasons) == (quoted, reasons)
+    assert str(error).partition("denied in review")[2] == quoted
+    assert all(reason in quoted for reason in error.reasons.values())
 
 
 def test_rejection_error_with_many_approvers_is_bounded() -> None:
