@@ -367,7 +367,7 @@ def clear_queue_by_keyboard(team: Team, page: Page, conversation: Conversation) 
 
 
 def test_approver_clears_a_queue_and_only_an_attack_quarantines_the_agent(browser: Browser, tmp_path: Path) -> None:
-    (tmp_path / "policy.toml").write_text("quarantine.threshold = 1")
+    (tmp_path / "policy.toml").write_text("quarantine.threshold = 1\ntools.pay.review = true")
     rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
     policy = parse_policy(str(tmp_path / "policy.toml"), "oncall:2:1")
     started = provisioned_cluster(tmp_path / "c", rules=rules, policy=policy)
