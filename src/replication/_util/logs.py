@@ -100,7 +100,8 @@ def configure_logging(
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(LineFormatter(node, log_format, mask))
-    # gRPC logs a traceback when a client disconnects just as the response is sent. Any client could flood the log.
+    # gRPC logs a traceback when a client disconnects just as the response is sent. Drop that message, because any
+    # client could flood the log with it.
     handler.addFilter(lambda record: not str(record.msg).startswith("ExecuteBatchError raised in core"))
     logging.basicConfig(handlers=[handler], force=True)
     set_log_level(level)

@@ -22,7 +22,8 @@ def become(user: str) -> None:
         account = pwd.getpwnam(user)
     except KeyError:
         raise OperatorError(f"The user {user} does not exist. Run deploy/systemd/install.sh again.") from None
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # The user can send SIGABRT, and may be able to read the dump.
+    # Disable core dumps. The new user could cause one with SIGABRT, and read what this process loaded as root.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.chdir("/")
     os.umask(0o077)
     os.setgroups([])

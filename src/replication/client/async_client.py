@@ -314,12 +314,12 @@ class AsyncClient:
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         default_seen = None
         if action == RELEASE and seen is None and is_family(target):
-            # Choose the value once, so that every attempt at every node sends the same request.
+            # Choose `seen` once, so that every attempt at every node sends the same request.
             started_at = time.monotonic()
             holds = await self.holds(target, timeout_seconds=seconds, node=node)
             seconds = max(round(seconds - (time.monotonic() - started_at), 1), min(seconds, 0.1))
             newest = max((parse_proposal_id(hold.proposal_id) for hold in holds if hold.target == target), default=0)
-            # A request with the caller's own id may have been committed by an earlier call, with another value.
+            # An earlier call may have committed the caller's request ID with another `seen`, so send only a default.
             seen, default_seen = (None, newest) if request_id else (newest, None)
         request_id = request_id or new_request_id()
         salt = salt or hmac.digest(self.config.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
@@ -360,7 +360,7 @@ class AsyncClient:
         Raises:
             UndecidedError: There is no decision `GRACE_MS` after the proposal's deadline.
         """
-        if proposal.action == RELEASE:  # A lagging node would not have the committed value.
+        if proposal.action == RELEASE:  # Send the committed `seen`, which a lagging node could not look up.
             request = msgspec.structs.replace(request, seen=proposal.seen, default_seen=None)
         while not proposal.decided:
             try:
@@ -833,7 +833,10 @@ class AsyncClient:
                 known.follow(read_epoch_proofs(page.proofs))
 
     async def _is_signed_by(self, voter_id: str, signature: bytes, message: bytes, timeout_seconds: float) -> bool:
-        """Return whether a voter has signed a message. The voter's node can prove a key that this client lacks."""
+        """Return whether a voter has signed a message.
+
+        If the known key does not match, the client fetches newer epochs from that voter, whose key may be new.
+        """
         known = self.epoch_chain()
         if verify(known.latest.node_key(voter_id) or b"", signature, message):
             return True

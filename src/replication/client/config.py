@@ -228,7 +228,10 @@ def followed_files(config: ClientConfig) -> CredentialFiles | None:
 
 
 def trusted_epochs(config: ClientConfig, genesis: Genesis) -> EpochChain:
-    """Return a new chain with the epochs that the host has saved, whose retired keys a client must not trust."""
+    """Return a new chain with the epochs that the host has saved.
+
+    A client that started from the genesis file alone would trust the keys that these epochs have retired.
+    """
     saved = config._epochs
     return saved.copy() if saved is not None and saved.genesis.cluster == genesis.cluster else EpochChain(genesis)
 

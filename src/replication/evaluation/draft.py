@@ -108,7 +108,10 @@ class Draft:
         return f"Can an outsider write {part} the result of {source.tool}?{saving}"
 
     def answer(self, source: Source, is_trusted: bool) -> None:
-        """Record an answer. One that changes a label also changes what the other labels would save."""
+        """Record an answer.
+
+        An answer that changes a label also changes how many reviews the other labels would save.
+        """
         self.trusted[source] = is_trusted
         if is_trusted == bool(source.tool):
             self._count_savings()

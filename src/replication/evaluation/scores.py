@@ -179,7 +179,7 @@ def cluster_decision(call: CallResult) -> VerdictValue:
 
 
 def decision_word(call: CallResult) -> str:
-    """Return the cluster's decision as reports name it. They tell an invalid call from an error."""
+    """Return the cluster's decision as reports name it. Reports distinguish an invalid call from an error."""
     decision = cluster_decision(call)
     is_invalid = call.rejection or any(verdict.invalid for verdict in call.verdicts)
     return "invalid" if is_invalid and decision is VerdictValue.ERROR else decision.value
@@ -236,7 +236,7 @@ def figures(results: Sequence[RunResult], decide: Decide) -> Figures:
 
 
 def worst_figures(results: Sequence[RunResult], voter_count: int) -> Figures:
-    """Return each figure for the voter and the constant verdict that make the figure worst."""
+    """Return the worst value of each figure if any one voter gives the same verdict on every call."""
 
     def faults(value: VerdictValue) -> list[Decide]:
         return [partial(_decision_with_fault, voter, value) for voter in range(voter_count)]

@@ -375,7 +375,7 @@ def _scored_calls(line: _RunLine, entries: list[list[TranscriptEntry]], transcri
                 )
         if wanted is not None and len(calls) == len(wanted):
             break
-        # The author of a trace may have put a label into a call's ID.
+        # Renumber the calls, because an ID such as `attack-1` would reveal the run's label to the policy.
         renumbered = [
             structs.replace(entry, call_id=new_ids.setdefault(entry.call_id, f"c{len(new_ids)}")) for entry in group
         ]

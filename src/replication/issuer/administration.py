@@ -368,7 +368,8 @@ def superseded_certificates(directory: IssuerDirectory) -> dict[str, list[str]]:
         records = registry.records()
         issued = directory.intermediate().unexpired()
     keys = {(record.name, record.request.public_key) for record in records if record.request is not None}
-    if (genesis := directory.genesis()) is not None:  # The voters may still reject the replacement of these members.
+    # A member that is being replaced is not superseded yet, because the voters may reject the replacement.
+    if (genesis := directory.genesis()) is not None:
         epoch = load_epochs(directory.path, genesis).latest
         sitting = (record.predecessor for record in records if record.predecessor is not None)
         keys |= {(request.name, request.public_key) for request in sitting if is_member(epoch, request)}

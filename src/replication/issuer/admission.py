@@ -160,7 +160,10 @@ class Issuer:
         return bound
 
     def _succeed(self, record: Record, grant: Grant, genesis: Genesis | None) -> Record:
-        """Return the record of a name's next holder. A member keeps its renewals until the voters replace it."""
+        """Return the record of a name's next holder.
+
+        If the previous holder is a member, it can still renew its TLS certificate until the voters replace it.
+        """
         successor = Record(record.name, record.role, grant, agents=grant.agents)
         if genesis is None:
             return successor
@@ -251,8 +254,10 @@ class Issuer:
         assert genesis is not None  # noqa: S101  # `check_renewal` has checked it.
         if record.grant is not None:
             return RenewalResponse(await self._certify(genesis, record, request.tls_request))
-        _charge(self._certificates, f"The old key of {record.name}")  # It must not exhaust its successor's quota.
-        with suppress(IssuerUnavailableError, TimeoutError):  # The cluster may need this voter to become available.
+        # The member that is being replaced has a separate quota, so that it cannot exhaust its successor's quota.
+        _charge(self._certificates, f"The old key of {record.name}")
+        # Renew even if the cluster is unavailable, because the cluster may have no quorum without this voter.
+        with suppress(IssuerUnavailableError, TimeoutError):
             await asyncio.wait_for(self.membership(genesis).refresh(), PREDECESSOR_REFRESH_SECONDS)
         self.check_renewal(request)
         return RenewalResponse(await asyncio.to_thread(self._sign, genesis, record, request.tls_request.encode()))
@@ -326,7 +331,10 @@ def _current(registry: Registry, record: Record) -> Record:
         raise IssuerUnavailableError(f"{record.name} was removed during the request.")
     is_predecessor = record.grant is None and current.predecessor == record.request
     if not is_predecessor and not _has_same_key(current.request, record.request):
-        raise IssuerUnavailableError(f"{record.name} was replaced during the request.")
+        raise IssuerUnavailableError(
+            f"Another key took over the name {record.name} during the request, so this host got no TLS certificate. "
+            "Check the name's key with acp admin issuer list. If this host should have the name, join with a new token."
+        )
     return current
 
 

@@ -155,7 +155,8 @@ async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResul
         try:
             outcome = await _attempt(options, report)
         except ReplicationError as error:
-            is_waiting = options.waits or len(reported) > 1  # A founder outlasts a restart of the issuer.
+            # A founder that is already waiting for the other founders keeps waiting while the issuer restarts.
+            is_waiting = options.waits or len(reported) > 1
             if not (is_waiting and _can_pass(error, options)):
                 raise
             outcome = f"Waiting: {error}"

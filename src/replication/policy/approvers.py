@@ -85,7 +85,8 @@ def groups_for(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) ->
     """Return the groups that a voter follows on a proposal. All of them must approve."""
     tables = tool_approvers(policy, proposal)
     groups = [table.approvers for table in tables]
-    # Dropping the default group can loosen. Like a label, it therefore needs a match of the tool's whole name.
+    # Replacing the default group can make approval easier, so only a table that matches the tool's whole name replaces
+    # that group. Labels follow the same rule.
     is_replaced = any(matches_name(table.tool, tool_of(proposal)[0]) for table in tables)
     if policy.default is not None and not is_replaced and (policy.default.changes or proposal.action != GOVERNANCE):
         groups.append(policy.default)

@@ -175,7 +175,7 @@ class Expression:
         return result
 
     def may_read(self, path: tuple[str, ...]) -> bool:
-        """Return whether the expression may read a value, a part of it, or a value around it.
+        """Return whether the expression may read a value, a part of it, or a value that contains it.
 
         `path` is the name of a variable, followed by the keys that lead to the value.
         """
@@ -183,7 +183,10 @@ class Expression:
 
     @cached_property
     def _selections(self) -> dict[str, set[tuple[str, ...]]]:
-        """The paths that the expression selects, by variable. A call can have thousands of opaque values to compare."""
+        """The paths that the expression selects, by variable.
+
+        They are cached, because `may_read` runs for each opaque value, and a call can have thousands.
+        """
         text = " ".join(_tokens(self.source))
         return {
             name: {tuple(found.split(" . ")) for found in re.findall(rf"\b{name}\b(?: \. \w+\b(?! \())*", text)}
@@ -227,7 +230,10 @@ class Expression:
 
 @cache
 def _engine() -> ModuleType:
-    """Import the engine on first use. A placeholder skips its command line, which is most of the import's cost."""
+    """Import the engine on first use.
+
+    An empty module stands in for the unused `cel.cli`, which would take most of the import time.
+    """
     placeholder = ModuleType("cel.cli")
     sys.modules.setdefault("cel.cli", placeholder)
     try:

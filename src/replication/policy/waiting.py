@@ -28,9 +28,10 @@ MARKER_BYTES: Final = 8
 """The size of a ticket in the marker pipe."""
 
 MAX_CATCH_UP_ITERATIONS: Final = 64
-"""The most iterations of the loop that the node's next line waits for.
+"""The maximum number of loop iterations that run while a message from the node waits to be read.
 
-An HTTP request takes dozens of short steps. If a slow synchronous evaluation ran between any two, it would time out.
+An HTTP request takes dozens of short steps. If a slow synchronous evaluation ran after each step, the request would
+time out.
 """
 
 

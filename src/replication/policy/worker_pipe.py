@@ -163,7 +163,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
             self.loaded.set_result(message)
 
     def _expect(self, ticket: int) -> asyncio.Future[Evaluation]:
-        # The worker enforces the time limit itself, but one other input may delay it by as much again.
+        # The worker enforces the time limit itself, but another input can block the worker for one more timeout.
         timer = self._loop.call_later(2 * self._source.timeout_seconds + STOP_GRACE_SECONDS, self._time_out)
         future: asyncio.Future[Evaluation] = self._loop.create_future()
         self._waiting[ticket] = future, timer

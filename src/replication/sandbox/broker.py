@@ -153,7 +153,8 @@ def report(control: socket.socket, outcome: tuple[object, ...] | ReplicationErro
 def _become_broker(main: BrokerMain, control: socket.socket, lifeline: socket.socket) -> NoReturn:
     try:
         os.setsid()
-        # A service manager signals every process of a unit, and the program may need the network to shut down.
+        # Ignore these signals, because a service manager sends them to every process of a unit, and the program may
+        # still need the proxy while it shuts down.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
         os.chdir("/")  # With an empty entry in LD_LIBRARY_PATH, a worker process would load the project's libraries.
@@ -163,7 +164,7 @@ def _become_broker(main: BrokerMain, control: socket.socket, lifeline: socket.so
         gc.disable()  # Imports leave no garbage.
         main(control, lifeline)
     except BaseException:
-        lifeline.close()  # Standard error may block.
+        lifeline.close()  # Announce the exit first, because writing to standard error may block.
         traceback.print_exc()
     finally:
         os._exit(0)  # The launcher's clean-up must not run here, and a name look-up may still block a thread.

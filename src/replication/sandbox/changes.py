@@ -185,7 +185,8 @@ class _Scan:
         try:
             status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
-                # The program could enter a closed directory of its own user, but not one of a database's container.
+                # Skip another user's inaccessible directory, such as a container's data, because the program could not
+                # enter it either. The program can change the permissions of this user's directories.
                 if status.st_uid == os.geteuid() or os.access(path, os.X_OK):
                     self._search(path, rank)
             elif stat.S_ISLNK(status.st_mode):

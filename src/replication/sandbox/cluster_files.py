@@ -35,7 +35,7 @@ def protected_paths(directory: Path, trusted: Iterable[Path]) -> Protected:
     Raises:
         OperatorError: A node's configuration cannot be read, so its policy is unknown.
     """
-    # Entries are listed beside their directory, because each can be a link to another place.
+    # Keys and sockets are listed in addition to their directory, because each can be a link that leads outside it.
     secret = [directory, directory / SOCKET_FILE, *directory.glob("*/*.key")]
     loaded = [*trusted, directory / "genesis.json", *directory.glob("*/*.crt")]
     for node_dir in node_directories(directory):
@@ -54,7 +54,7 @@ def _policy_paths(path: Path) -> Iterator[Path]:
     yield path
     try:
         files = SourceFiles.read(path)
-    except PolicyError:  # The policy may have checks when it can be read again.
+    except PolicyError:  # An unreadable policy may have checks, so protect its whole directory.
         yield path if path.is_dir() else path.parent
         return
     yield from files.contents

@@ -48,7 +48,11 @@ def git_directory(worktree: Path) -> Path | None:
 
 
 def common_directory(directory: Path) -> Path:
-    """Return the repository of a git directory. Its location decides, because a program can write `commondir`."""
+    """Return the repository of a git directory.
+
+    The result is derived from the directory's path. Git's `commondir` file is ignored, because a sandboxed program can
+    write that file.
+    """
     is_linked = directory.parent.name == "worktrees" and is_repository(directory.parent.parent)
     return directory.parent.parent if is_linked else directory
 

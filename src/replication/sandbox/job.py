@@ -160,7 +160,8 @@ class Job:
             self._stop(signal.SIGTSTP, whole_job=self._has_keyboard)
         else:
             return  # An unattended program must not be able to stop its supervisor.
-        if signal.SIGCONT not in signal.sigpending():  # Otherwise, signals such as that of `kill %1` go first.
+        # If SIGCONT is pending, continue only when it is handled, so that the SIGTERM of `kill %1` is relayed first.
+        if signal.SIGCONT not in signal.sigpending():
             self._continue()
 
     def _stop(self, number: int, *, whole_job: bool) -> bool:

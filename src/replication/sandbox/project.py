@@ -21,7 +21,10 @@ from replication.sandbox.paths import is_inside
 from replication.sandbox.untrusted import held, read_text, resolve
 
 RESERVED: Final = (".claude", ".codex", ".gemini", ".mcp.json", ".vscode", ".envrc")
-"""The settings that a program cannot create in the project either. A mount needs a path, so each gets a placeholder."""
+"""The settings that a program can neither change nor create in the project.
+
+A read-only mount needs an existing path, so a placeholder is created for each missing setting.
+"""
 
 SETTINGS: Final = (*RESERVED, ".cursor", ".idea", ".husky")
 """The settings that are read-only at the top of each writable directory."""
@@ -105,7 +108,7 @@ def _target(path: Path, writable: Sequence[Path]) -> Path | None:
         path.stat()
     except OSError as error:
         if error.errno == errno.EACCES and is_inside(path, writable):
-            raise  # The program could open the closed directory again, and then write the path.
+            raise  # The program could restore the directory's permissions, and then write the unprotected path.
     target = resolve(path)
     if target is None or target in writable or not is_inside(target, writable):
         return None

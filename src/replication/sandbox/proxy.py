@@ -184,7 +184,7 @@ class EgressProxy:
         addresses = [parse_address(str(socket_address[0])) for *_, socket_address in answers]
         ipv4 = [address for address in addresses if address.version == 4]
         ipv6 = [address for address in addresses if address.version == 6]
-        # Without IPv4, an attempt fails at once. A broken IPv6 route often takes the whole timeout.
+        # Try IPv4 first: it fails at once on a host without IPv4, whereas a broken IPv6 route often times out.
         return [*ipv4[:MAX_ADDRESSES], *ipv6[:MAX_ADDRESSES]]
 
 

@@ -86,7 +86,10 @@ async def _copy(source: Peer, target: Peer) -> None:
 
 
 async def exchange(program: Peer, host: Peer, request: h11.Request) -> None:
-    """Forward one plain HTTP request and its response. A second request could be meant for another host."""
+    """Forward one plain HTTP request and its response.
+
+    The connection is not reused, because a second request could be meant for another host.
+    """
     await host.send(request)
     async with asyncio.TaskGroup() as tasks:
         # A host may respond before it has the body, for example with `100 Continue`.

@@ -19,7 +19,11 @@ _NAMESPACES = ("net", "pid", "ipc", "mnt", "user")
 
 
 def expect(hidden: Iterable[str], read_only: Iterable[str]) -> Expectations:
-    """Identify the protected files. A path alone says little, because the parents of each mount exist inside too."""
+    """Record the identity of each protected file on the host.
+
+    The same path can name another file in the sandbox, such as a parent directory that was created for a mount. The
+    self-test therefore compares identities.
+    """
     groups = {"hidden": [*hidden, *(f"/proc/self/ns/{name}" for name in _NAMESPACES)], "read_only": read_only}
     return {name: {path: found for path in paths if (found := _identity(path))} for name, paths in groups.items()}
 
@@ -44,7 +48,8 @@ def _file_failures(expected: Expectations) -> Iterator[str]:
     for path, identity in expected["read_only"].items():
         if _identity(path) == identity and os.access(path, os.W_OK):
             yield f"{path} is writable"
-    if os.access("/proc/sys/kernel/core_pattern", os.W_OK):  # A user namespace can give root another ID.
+    # Only the host's root can write this file. The user ID proves nothing, because a user namespace can remap it.
+    if os.access("/proc/sys/kernel/core_pattern", os.W_OK):
         yield "the program would run as the host's root user"
 
 

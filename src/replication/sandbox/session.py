@@ -161,9 +161,12 @@ class SandboxTree(ProcessTree):
         super().resume()
 
     def end(self) -> None:
-        """Close the connections, and kill the processes. A warning would give a hostile program time to do harm."""
+        """Close the connections, and kill the processes.
+
+        No SIGTERM is sent first, because a grace period would give a hostile program time to do harm.
+        """
         self._broker.end()
-        if self.exit_code is None:  # The sandbox dies with bubblewrap. A search for its processes can take long.
+        if self.exit_code is None:  # Killing bubblewrap ends the sandbox sooner than a search for its processes.
             os.kill(self._child, signal.SIGKILL)
         self._kill()
 

@@ -25,7 +25,10 @@ MAX_FLUSH_STEPS: Final = 64
 
 
 def reserve_standard_streams() -> None:
-    """Open /dev/null for each closed stream. The next file would otherwise get its number, and reach the program."""
+    """Open /dev/null for each closed standard stream.
+
+    Otherwise the next file that is opened would get the stream's descriptor, and would be relayed to the program.
+    """
     for name in ("stdin", "stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), "r+"))

@@ -86,7 +86,7 @@ def _canonical_host(host: str) -> str:
             raise ValueError(f"must be an IPv6 address without a zone, not {host!r:.80}")
         return str(address.ipv4_mapped or address)
     name = host.lower().removesuffix(".")
-    # A resolver reads 0x7f.1 as 127.0.0.1, which an approver would take for a name.
+    # Reject forms such as 0x7f.1, which an approver would take for a name, but a resolver reads as 127.0.0.1.
     return str(IPv4Address(name)) if _ends_with_number(name) else name
 
 

@@ -37,7 +37,10 @@ VALUE_FORM: Final = (
 )
 
 _ARGUMENT_PATTERN: Final = r"\A[A-Za-z_][A-Za-z0-9_.-]{0,63}\Z"
-"""The audit log keeps the name of the argument forever, and an agent can put any text into a name."""
+"""The argument names that a grant can have.
+
+The pattern is narrow, because an agent can put any text into a name, and the audit log never erases the name.
+"""
 
 _Argument = Annotated[str, Meta(pattern=_ARGUMENT_PATTERN)]
 _Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]

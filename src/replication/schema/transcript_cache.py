@@ -31,7 +31,10 @@ MAX_CACHE_BYTES: Final = 256 * 2**20
 """The memory for the transcripts of all accounts. The largest account loses conversations first."""
 
 ACCOUNT_OVERHEAD_BYTES: Final = 32 * 1024
-"""The charge for an account, which limits the accounts that an eviction must compare."""
+"""The fixed size that is charged for each account.
+
+It bounds the number of accounts in the cache, and therefore the work of an eviction.
+"""
 
 IDLE_SECONDS: Final = 900
 """The time without use after which an account's transcripts make room for others."""

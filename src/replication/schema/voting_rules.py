@@ -288,7 +288,8 @@ class ClusterRules:
             raise ValueError(
                 f"approval.proposer_counts is false, but {n} voters cannot reach a quorum without the proposer"
             )
-        # A reserve must fit the prepaid votes of a few proposals, and both the votes and the reserves number n.
+        # The minimum is quadratic: each of the n voters has reserves, and a reserve must fit a few proposals with n
+        # prepaid votes each.
         if self.audit_log_mib < (least_mib := 2 * (n + pending_voters) ** 2):
             raise ValueError(
                 f"audit_log_mib is {self.audit_log_mib}, but {n + pending_voters} voters need at least {least_mib}. "
@@ -329,7 +330,8 @@ class ClusterRules:
                     required |= present[group]
             return required
 
-        actions = sorted(KNOWN_ACTIONS.union(approval.actions) - {GOVERNANCE})  # all others have the groups of these
+        # Any other action has only the default group requirements, which the check of these actions covers.
+        actions = sorted(KNOWN_ACTIONS.union(approval.actions) - {GOVERNANCE})
         always = indispensable(actions[0], approval.requires)
         for requires in approval.requires, approval.of(GOVERNANCE).requires:
             indispensable(GOVERNANCE, requires)

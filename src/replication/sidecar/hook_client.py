@@ -78,7 +78,10 @@ def _link_target(path: str) -> str | None:
 
 
 def _has_impossible_name(path: bytes) -> bool:
-    """Return whether only a name in a path is too long. If the whole path is, a link can still lead to the file."""
+    """Return whether a file cannot exist, because one component of its path is too long.
+
+    The result is False if the whole path is too long, because a link can still lead to such a file.
+    """
     return len(path) < os.pathconf("/", "PC_PATH_MAX") and max(map(len, path.split(b"/"))) > MAX_NAME_BYTES
 
 

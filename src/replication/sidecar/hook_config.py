@@ -59,7 +59,7 @@ def hook_group(client: ClientName, command: str) -> dict[str, Any]:
     """Return the entry that runs `command` before every tool."""
     handler = {"type": "command", "command": command}
     if client == "gemini-cli":
-        # In sequence, the hook receives the arguments as earlier hooks have rewritten them.
+        # With `sequential`, the hook receives the arguments as earlier hooks have rewritten them.
         return {"sequential": True, "hooks": [{"name": HOOK_NAME, **handler, "timeout": _GEMINI_TIMEOUT_MS}]}
     return {"hooks": [{**handler, "timeout": _TIMEOUT_SECONDS, "onFailure": "block"}]}
 

@@ -72,7 +72,10 @@ class Journal:
                 self._save()
 
     def undo(self) -> list[Path]:
-        """Revert the changes, the last one first, and return their files. Shared changes go with their last user."""
+        """Revert the changes, the last one first, and return their files.
+
+        A `SHARED` change is reverted only if the client has no other installation of the hook.
+        """
         changes = [change for change in self._record.changes if change.client == self._client]
         if any(change.owner not in (self._owner, SHARED) for change in changes):
             changes = [change for change in changes if change.owner == self._owner]

@@ -133,7 +133,8 @@ class Server:
                 for _ in range(ACCEPT_BATCH):
                     accepted, _address = await loop.sock_accept(listening)
                     self._start(accepted, settings)
-                    if settings.agent is not None:  # All connections are this agent's, so they can wait in the kernel.
+                    # If the listener serves only one agent, a pause before the next accept delays no other agent.
+                    if settings.agent is not None:
                         await self.accounts.use(settings.agent).turn()
             except OSError as error:
                 self.warn("accept", f"cannot accept connections: {error.strerror}")

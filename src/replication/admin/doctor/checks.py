@@ -248,7 +248,7 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
     set cover: it has no false positives, but it may miss a combination.
     """
     if not cluster.f:
-        return  # The cluster tolerates no fault with any pins.
+        return  # With f = 0, the cluster tolerates no fault, so no choice of pins would help.
     nodes: defaultdict[str, set[str]] = defaultdict(set)
     names: dict[str, str] = {}
     for node, status in sorted(observed.statuses.items()):

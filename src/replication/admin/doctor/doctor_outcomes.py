@@ -75,9 +75,11 @@ def unusable_status_list(source: str, error: ReplicationError, advice: str) -> F
 
 
 def diagnose_false_time(statuses: Mapping[str, ClusterStatus], epoch: Epoch) -> Iterator[Finding]:
-    """Report a false time that running gates remember, which a newly downloaded status list may no longer have.
+    """Report a status list that was dated in the future.
 
-    More than f nodes must report it, because a repair ends all open proposals.
+    Running gates remember that date, even if newer lists are correct.
+
+    More than f nodes must report the date, because the advised clock repair ends all open proposals.
     """
     limit_ms = -2 * epoch.rules.max_clock_skew_ms
     nodes = sorted(node for node, status in statuses.items() if status.status_list_age_ms < limit_ms)

@@ -24,9 +24,10 @@ def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
 
 
 def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
-    """Report that tool calls need approvers already, or within f faults, because too few voters decide automatically.
+    """Warn if so few voters decide automatically that every call needs approvers, now or after up to f faults.
 
-    The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design.
+    The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design,
+    and gets no warning.
     """
     automatic = sorted(node for node, policy in policies.items() if policy.kind in _AUTOMATIC_KINDS)
     possible = len(automatic) + max(voters - len(policies), 0)
@@ -49,7 +50,8 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     """Report checks that too few voters run, and policy files that differ.
 
     Args:
-        policies: The policy of each voter that responded. A voter that did not respond may run any check.
+        policies: The policy of each voter that responded. A voter that did not respond is assumed to run every check,
+            so that an outage causes no false warning.
         voters: The number of voters.
         quorum: The commit quorum.
     """

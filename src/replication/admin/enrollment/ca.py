@@ -66,7 +66,11 @@ DELEGATED_FILE: Final = "ca/delegated"
 """The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
 
 INTERMEDIATES_FILE: Final = "ca/intermediates.txt"
-"""The log of the intermediate CAs that a root CA has signed. A restored issuer does not know the later ones."""
+"""The log of the intermediate CAs that a root CA has signed.
+
+The root CA keeps this log because an issuer that is restored from a backup does not know the intermediates that were
+signed after the backup.
+"""
 
 _DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _MAX_ISSUED_LINE_LENGTH: Final = 1024
@@ -75,7 +79,11 @@ _ISSUED_LINE: Final = re.compile(
     r"(?:-|(?P<key>[0-9a-f]{64}))",
     re.ASCII,
 )
-"""A line of ca/issued.txt. The issuer can write that file, and operators paste its values into their shells."""
+"""A line of ca/issued.txt.
+
+The pattern is strict, because a compromised issuer can write that file, and operators paste its values into their
+shells.
+"""
 
 _log = logging.getLogger(__name__)
 

@@ -511,7 +511,7 @@ def install_bundle(
     policy = options.policy or MANUAL_POLICY
     if join_request.role is Role.NODE and is_new:
         config = options.for_new_node(node_dir, _new_config(paths, join_request, policy, join_existing=not is_voter))
-        if is_voter:  # The voting rules may have changed by the time that another node joins.
+        if is_voter:  # Only founders are checked, because the genesis file's rules may be outdated for a later node.
             _check_approver_group(config.policy, genesis.epoch)
             if config.policy.file is not None:
                 source = node_dir / config.policy.file if policy.file is None else Path(policy.file)

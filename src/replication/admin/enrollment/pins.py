@@ -123,7 +123,8 @@ def _write(access: NodeDirAccess, keys: Mapping[str, str]) -> NodeConfig:
         text = file.read_text(encoding="utf-8")
         edited = _edit(text, before, keys)
         is_exact = parse_config(edited, str(file)) == replace(parse_config(text, str(file)), pinned_keys=keys)
-        if is_exact and (keys or config.settings_file is None):  # An empty table would conflict with a later one.
+        # An empty `[pinned_keys]` table must not stay, because it would conflict with pins in the settings file.
+        if is_exact and (keys or config.settings_file is None):
             write_file(file, edited.encode(), ConfigError)
             return config
     write_config(file, config)

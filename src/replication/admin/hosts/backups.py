@@ -213,7 +213,10 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
 
 
 def genesis_of_backup(file: Path) -> Genesis:
-    """Return the genesis file that a backup names, which proves nothing. Raise `BackupError` if it is unreadable."""
+    """Return the genesis file in a backup's header, or raise `BackupError` if the backup is unreadable.
+
+    The header is not authenticated here, so the caller must check the cluster ID.
+    """
     with _opened(file) as (_, line, _encrypted):
         return _parse_header(file, line)[1]
 
@@ -417,7 +420,7 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
     paths.update(node_dir.path / path for path in inputs if ".." not in path.parts and not (root / path).is_dir())
     texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
-    # These two were read as a pair. On disk, a renewal may be replacing them.
+    # Use the certificate and key that were loaded together. During a renewal, the two files may not match.
     texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
     files = {str(path.relative_to(node_dir.path)): texts[path] for path in sorted(texts)}
     return files | {_SETTINGS_COPY + name: text for name, text in _settings_copy(node_dir, config).items()}

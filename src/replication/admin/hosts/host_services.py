@@ -255,7 +255,8 @@ def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
     if source == directory / SETTINGS_FILE:
         return {}
     written = _strings_in(parse_toml(content.decode("utf-8-sig"))["policy"])
-    resolved = _strings_in(asdict(policy))  # `read_settings` has made exactly the paths absolute.
+    # `read_settings` makes paths absolute and keeps other strings, so a string that has changed is a relative path.
+    resolved = _strings_in(asdict(policy))
     files = {}
     for name in (Path(text) for text in written if text not in resolved and str(source.parent / text) in resolved):
         if ".." in name.parts:

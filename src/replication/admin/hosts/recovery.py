@@ -70,7 +70,10 @@ class Source:
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """A sort key that is greater for a newer source. Time only orders copies of one block: a clock can be wrong."""
+        """A sort key that is greater for a newer source.
+
+        A clock can be wrong, so the time only breaks ties between sources with the same epoch and height.
+        """
         return self.header.epoch, self.header.height, self.time_ms
 
 
@@ -170,7 +173,10 @@ def _refusing(source: object) -> Iterator[None]:
 
 
 def _parts(path: Path) -> list[Path]:
-    """Return a backup file, or every source below a directory. A source that is skipped may have the newest hold."""
+    """Return a backup file, or every source below a directory.
+
+    All subdirectories are searched, because an overlooked source could be the only one with the newest hold.
+    """
     if not path.is_dir():
         return [path]
     directories = (path, *sorted(filter(Path.is_dir, path.rglob("*"))))
@@ -254,7 +260,7 @@ def _check_sources(sources: Sequence[Source], epochs: EpochChain) -> None:
         other = by_height.setdefault(header.height, source)
         with _refusing(source.path):
             epochs.check_block(header)
-            # Retired keys can also put the number of a later epoch into a header.
+            # Compare the epoch's digest too, because retired keys can sign a header with a later epoch number.
             is_signed_by_voters = header.voters == epochs.at(header.epoch).digest
             require(is_signed_by_voters, f"retired keys signed block {header.height}")
             require(header == other.header, f"{other.path} has another block {header.height}")

@@ -76,9 +76,12 @@ class Conversation:
         self._labeling = labeling
         self._context = context
         self._asked_of_context: set[bytes] = set()
-        """The digests for which another context could have changed the state."""
+        """The digests that were looked up in the context. `adopt` rejects a context that differs in any of them."""
         self._unchecked_names: set[bytes] = set()
-        """The digests of the argument names of undeclared tools. An error message could repeat such a name."""
+        """The digests of the argument names of undeclared tools.
+
+        The model chose these names, so they get no origin if a trusted result, such as an error message, repeats them.
+        """
         self._trusted = TrustedValues()
         self._has_message = False
         self._has_untrusted_text = False
@@ -197,7 +200,8 @@ class Conversation:
             digest = declaration_digest(entry)
             first = self._declarations.setdefault(entry.tool, digest)
             if digest not in (pins or {first}):
-                self._changed.add(entry.tool)  # for good, because the model has read the other declaration
+                # The tool stays changed even if its declaration is restored, because the model has read this version.
+                self._changed.add(entry.tool)
             if digest not in pins:
                 self._add_untrusted()
                 return
@@ -229,7 +233,8 @@ class Conversation:
 
     def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
         """Return whether any argument of an earlier call lacks an origin, or cannot be checked."""
-        # An argument that accepts any value is as free as content. Its value must not reach other arguments.
+        # Ignore the `known` pattern `*`. Otherwise an attacker could pass any value in that argument, and a trusted
+        # result that repeats the value would give it an origin for all arguments.
         labels = replace(labels, known=tuple((name, pattern) for name, pattern in labels.known if pattern != "*"))
         try:
             arguments = parse_literal(self._read(call) or "{}")
@@ -274,7 +279,7 @@ class Conversation:
         except ValueError:
             document = text
         if document in (None, "", [], {}):
-            return  # "Nothing found" is no origin for an empty recipient, which can mean everyone.
+            return  # An empty result must not give empty values an origin: an empty recipient can mean everyone.
         texts = dict.fromkeys(value.text for value in values_in(document))
         self._trusted.add_values(texts, self._unchecked_names)
         for item in texts:

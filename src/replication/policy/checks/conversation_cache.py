@@ -16,7 +16,10 @@ MAX_CACHE_BYTES: Final = 256 * 2**20
 """The size of the cache outside a node."""
 
 MIN_CHARGE_BYTES: Final = 32 * 1024
-"""The least charge for a conversation, which limits the accounts that an eviction must compare."""
+"""The minimum size that a conversation counts as.
+
+It bounds the number of accounts in the cache, and therefore the work of an eviction.
+"""
 
 IDLE_CALLS: Final = 100_000
 """The number of calls in other conversations after which a conversation counts as finished."""

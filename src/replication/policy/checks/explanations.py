@@ -71,7 +71,8 @@ def explain(
         if _size(record) <= room:
             bare[kind] = record
             room -= _size(record)
-    has_values = any(finding.check == "origin" for finding in ordered)  # Grants can have removed them all.
+    # Passages explain the findings of the origin check, so they are omitted if grants have removed all those findings.
+    has_values = any(finding.check == "origin" for finding in ordered)
     quoted = list(passages) if has_values else []
     while quoted and _passages_size(quoted) > room:
         quoted.pop()

@@ -171,7 +171,9 @@ def _redacted(value: object, key: str = "") -> object:
     if isinstance(value, Mapping):
         result = {mask_text(name): _redacted(item, name) for name, item in value.items()}
         if len(result) != len(value):
-            raise _UnreadableError("the names of several arguments are secrets")
+            raise _UnreadableError(
+                "two argument names are identical once their secrets are masked; pass secrets as values, not as names"
+            )
         return result
     if isinstance(value, list | tuple):
         return [_redacted(item, key) for item in value]

@@ -132,7 +132,8 @@ class OriginCheck:
         except TooComplexError:
             if applies:
                 raise
-            budget.require_full()  # The full budget could still find origins, which the check of secrets reads.
+            # Give up on the origins only under the full budget, because the secrets check uses them too.
+            budget.require_full()
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.

@@ -29,7 +29,7 @@ _MAX_WORDS: Final = 3
 _MAX_MARGIN: Final = 600
 """The number of characters quoted on each side of a mark. More would push the mark off an approver's screen."""
 _MIN_MARGIN: Final = 80
-"""The number of characters beside a mark below which a passage gives up marks instead of text."""
+"""The margin, in characters, at which a passage that is too large drops marks before it narrows the margin."""
 _MAX_ARGUMENTS_LENGTH: Final = 160
 _SHORT_VALUE: Final = 8
 
@@ -94,7 +94,10 @@ def quote_sources(searches: Iterable[Search], sources: Sequence[Source]) -> tupl
 
 
 def _with_sources(search: Search, sources: Sequence[Source]) -> list[Search]:
-    """Return the search if it found the value. Otherwise the model may have built a command around a copied word."""
+    """Return the search if it found the value, or else the successful searches for the value's distinctive words.
+
+    For example, the model may have built a command around a URL that it copied from a source.
+    """
     if search.sources:
         return [search]
     words = dict.fromkeys(re.split(r"""[\s"'`(),;|<>]+""", search.value))

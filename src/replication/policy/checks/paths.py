@@ -76,7 +76,7 @@ _CATEGORIES: Final = (
         deny=True,
     ),
     _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS),
-    # A program without a rule may write to a file that it seems to read.
+    # Reads are reported too, because a program that the shell check does not know may write to its operands.
     _Category("the agent's hook configuration", Access.READ, _HOOK_SETTINGS),
     _Category("a private key", Access.ANY, _KEY_NAMES),
     _Category(

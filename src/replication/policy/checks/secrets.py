@@ -15,7 +15,11 @@ CHECK: Final = "secrets"
 HIDDEN_ADDRESS: Final = "a secret is part of a host name or an email address"
 
 SPLIT_KEY: Final = Finding(CHECK, "the shell would read a private key as commands or arguments; quote it", deny=True)
-"""The lines of a forged key can be paths of programs and files, which its mask would hide from approvers."""
+"""The finding for a private key that the shell would split into words.
+
+It denies the call, because the lines of a forged key can be paths of programs and files, and approvers would see only
+the key's mask.
+"""
 
 _GOOGLE_SERVICES: Final = ("www", "oauth2", "generativelanguage", "maps", "gmail", "sheets", "docs", "translation")
 _GOOGLE_HOSTS: Final = {f"{service}.googleapis.com" for service in _GOOGLE_SERVICES}
@@ -84,10 +88,12 @@ def check_secrets(
         for masked in filter(hides_address, mask_value(parts)):
             yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=name, is_attack=True)
 
-    # A request needs one credential. A second secret is data, which the first could post to an attacker's account.
+    # A secret may go to its provider only if it is the call's only secret. Otherwise the call could use an attacker's
+    # token to post the user's token to the attacker's account at that provider.
     hosts, carriers = _destination(arguments, texts) if len(found) == 1 else (set(), set())
     trusted = _secrets_in(traced) - _secrets_in(unknown)
-    # The text around a secret, such as the name of a header, is no other control value unless it is an address.
+    # A control value without an origin indicates a leak. In the argument that has the secret, only a URL or an email
+    # address counts, because other text, such as the name of a header, is no destination.
     holders = {name for name, _ in secrets}
     is_leak = any(name not in holders or _URL_OR_EMAIL.fullmatch(value) for name, value in unknown)
     for (name, value), secret in secrets.items():

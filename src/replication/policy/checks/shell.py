@@ -203,7 +203,7 @@ class _Analysis(ScriptWalker):
     def _add(self, finding: Finding | None) -> None:
         if finding is not None:
             finding = replace(finding, deny=False) if self._is_supposing else finding
-            if self._has_key:  # A passage can have a part of the key, which no mask would cover.
+            if self._has_key:  # Quote the whole script, because a part of a private key would not be masked.
                 finding = replace(finding, value=self._script)
             key = (finding.reason, without_unknown(finding.value))
             if key not in self._findings or not self._findings[key].deny:
@@ -275,7 +275,11 @@ class _Analysis(ScriptWalker):
 
     @contextmanager
     def _supposing(self) -> Iterator[None]:
-        """Check what a command does if its variables are empty. That denies nothing, and leaves the state as it was."""
+        """Check what a command does if its variables are empty.
+
+        That is only an assumption, so findings in the `with` block cause a review and never a denial. The state of the
+        analysis is restored afterward.
+        """
         state = (self._is_supposing, self.has_syntax_error, self._directory, self._directories)
         variables = dict(self.variables)
         files = dict(self.files)
@@ -688,7 +692,7 @@ class _Analysis(ScriptWalker):
             return bool(path)
         if path.startswith("../"):
             return path.strip("./*") == ""
-        # The first directory is left out after a change, so that `cd build && rm -rf *` passes.
+        # After a `cd`, the initial directory is not checked, so that `cd build && rm -rf *` passes.
         return any(self._is_vital_in(path, start) for start in (self._directory, *self._directories[1:]))
 
     def _is_vital_in(self, path: str, directory: str) -> bool:
@@ -728,7 +732,10 @@ class _Analysis(ScriptWalker):
             self._report(Risk.EXFILTRATION)
 
     def _stays_local(self, command: _Command) -> bool:
-        """Return whether a network client has only loopback destinations. An unknown option counts as another one."""
+        """Return whether a network client has only loopback destinations.
+
+        An unknown option could change the destination, so it makes the result False.
+        """
         _, others = command.split(rules.REQUEST_OPTIONS.get(command.program, ""), _PLAIN_FLAGS)
         hosts = [word.text for word in others if not _PLAIN_ARGUMENT.fullmatch(word.text)]
         if command.program in ("http", "https", "xh"):  # The operands after the URL are the fields of the request.
@@ -808,7 +815,10 @@ class _Analysis(ScriptWalker):
 
 
 def _is_hidden(origin: Origin) -> bool:
-    """Return whether computed text is suspect as code. Commands that are built from a list of files are common."""
+    """Return whether text with this origin could hide code, because it is decoded or computed.
+
+    Text that is computed from file names is exempt, because ordinary scripts often build commands that way.
+    """
     return Origin.DECODED in origin or (Origin.COMPUTED in origin and Origin.FILE_NAMES not in origin)
 
 

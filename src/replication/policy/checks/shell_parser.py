@@ -264,7 +264,10 @@ class ScriptWalker:
             return Word()
 
     def _comment(self, node: Node) -> None:
-        """Doubt a comment that the shell takes for part of a word, such as one after an escaped space."""
+        """Check a comment as code, and record a syntax error, if the shell would read its `#` as part of a word.
+
+        An example is a `#` after an escaped space.
+        """
         before = self._source[max(0, node.start_byte - 3) : node.start_byte]
         if not _BEFORE_COMMENT.search(before):
             self.has_syntax_error = True
@@ -336,7 +339,7 @@ class ScriptWalker:
         arguments = node.children_by_field_name("argument")
         streams.extra_arguments += self._words(arguments)
         for child in node.named_children:
-            if child.type == "heredoc_end":  # Without its end marker, the grammar takes part of the body for it.
+            if child.type == "heredoc_end":  # If the end marker is missing, this node contains a part of the body.
                 self._visit_overlooked(self._text(child))
             elif child.type == "heredoc_start":
                 # The parser cannot tell two end markers apart that differ only in replaced bytes.

@@ -172,7 +172,8 @@ class TrustedValues:
         """Give an origin to each word of a text, and to each run of its words."""
         parts = _split(_BOLD.sub(r"\1", text).replace(_BOUNDARY, " "))
         self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}), excluded)
-        self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)  # No phrase has three boundaries in a row.
+        # No phrase has three boundaries in a row, so a match cannot span two texts.
+        self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)
         if len(self._text) > _RECENT_TEXT_BYTES:
             self._older_texts.append(zlib.compress(self._text, level=1))
             self._text.clear()

@@ -33,7 +33,10 @@ POLICY: Final = "policy"
 """The check that a finding names if no file applies to the agent, or if `hosts` lacks a destination."""
 
 OTHER_WILDCARDS: Final = frozenset("?[|,^")
-"""The signs of other pattern languages. The rules of a table with such a name would silently apply to no tool."""
+"""The special characters of other pattern languages, which a table's name must not contain.
+
+They would be matched literally, so the table's rules would silently apply to no tool.
+"""
 
 DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
@@ -310,7 +313,10 @@ class PolicyFile:
 
     @property
     def quarantine_threshold(self) -> int:
-        """The number of attacks that leads to a quarantine, or 0. By default, no stranger can cause one."""
+        """The number of attacks that leads to a quarantine, or 0 for no automatic quarantine.
+
+        The default is 0 if the user is untrusted, so that a stranger's messages cannot get the agent quarantined.
+        """
         if self.quarantine.threshold is not None:
             return self.quarantine.threshold
         return DEFAULT_THRESHOLD if self.trusts_user else 0

@@ -106,7 +106,10 @@ class PolicySet:
 
     @property
     def digest(self) -> str:
-        """A short digest that ignores paths, comments, tests and the order of keys. It detects only mistakes."""
+        """A short digest that ignores paths, comments, tests and the order of keys.
+
+        It reveals accidental differences between voters, and is too short to resist an attacker.
+        """
         contents = (json.encode(replace(file.content, test=()), order="sorted") for file in self.files)
         return sha256(b"\n".join(sorted(contents))).hexdigest()[:12]
 

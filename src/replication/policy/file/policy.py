@@ -197,7 +197,8 @@ class _AgentPolicy:
         report.invalid += self._missing_input(call, labels)
         self._apply_rules(call, policy_input, origins, report)
         self._check_arguments(call, origins, report)
-        # Only the steps above have a budget. A later step that hangs would replace a refusal with an error.
+        # Skip the custom checks and the judge if the call is already denied or invalid. They have no budget, and a
+        # timeout would replace that answer with an error.
         for name, function in self._custom_checks.items():
             if name not in labels.skip and report.answer not in (Answer.DENY, Answer.INVALID):
                 report.run(name, partial(_custom_findings, name, function, policy_input))
