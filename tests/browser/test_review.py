@@ -52,7 +52,7 @@ def test_review_counts_only_allowed_calls_as_earlier_use(dev: Office, page: Page
     Conversation(dev.permits(), "repeat-payer", "Look it up.").call("search_accounts", to="ACME Ltd")
     dev.decide(dev.request_transfer("repeat-payer", invoice=1), "reject")
     for invoice, history in (
-        (2, "Not used by this agent with this tool since 2"),
+        (2, "No earlier use found (searched back to 2"),
         (3, "1 call that an approver allowed since 2"),
     ):
         proposal_id = dev.request_transfer("repeat-payer", invoice=invoice)

@@ -92,15 +92,15 @@ def describe_history(history: ValueHistory) -> str:
         (history.allowed, "that the policy allowed"),
         (history.shadow, "that only shadow mode allowed"),
     )
-    since = f"since {format_end(history.since_ms)}"
+    since = format_end(history.since_ms)
     if uses := [f"{pluralize(count, 'call')} {kind}" for count, kind in kinds if count]:
-        return f"Used in {' and '.join(uses)} {since}."
+        return f"Used in {' and '.join(uses)} since {since}."
     if history.unknown or not (history.is_complete or history.searched):
         return "Earlier use is unknown: the voters' records are incomplete."
     if not history.searched:
         return "No earlier call of this tool is on record for this agent."
-    older = "" if history.is_complete else " Earlier use is unknown."
-    return f"Not used by this agent with this tool {since}.{older}"
+    older = "" if history.is_complete else " Older calls are unknown."
+    return f"No earlier use found (searched back to {since}).{older}"
 
 
 def describe_retention(page: CallPage) -> str:
