@@ -87,7 +87,8 @@ class StatusListClock:
         self._advance(report.epoch.repaired, report.time_ms - steady_ms())
 
     def _advance(self, repaired: int, offset_ms: float) -> None:
-        offsets_ms = self._offsets_ms.copy()  # Threads share a gate.
+        # Modify a copy, because other threads that use the same gate may be reading the dictionary.
+        offsets_ms = self._offsets_ms.copy()
         offsets_ms[repaired] = max(offsets_ms.pop(repaired, -math.inf), offset_ms)
         self._offsets_ms = offsets_ms
 
@@ -107,7 +108,7 @@ class StatusListClock:
         rules = report.epoch.rules
         age = self.age_seconds(report)
         is_stale = age * 1000 > rules.max_status_list_age_ms
-        # A status list also looks stale if an earlier one had a false time.
+        # If an earlier status list was dated in the future, a correct one looks stale. Report that case as "ahead".
         ahead_ms = (self._proven_ms(report) if is_stale else report.time_ms) - wall_ms()
         # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound
         # behind them.

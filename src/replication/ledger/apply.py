@@ -150,7 +150,8 @@ def _charge(state: State, entry: Entry) -> None:
         quotas.charge(state, state.open[data.proposal].payer, min(size, charges.prepaid_tally_bytes(n)))
     elif isinstance(data, Signed) and not revoked_grant(data.record):  # A grant has prepaid its revocation.
         quotas.charge(state, quotas.record_payer(state, data, size), size)
-    elif isinstance(data, Equivocation):  # The block may store a whole ballot that has no other entry.
+    elif isinstance(data, Equivocation):
+        # Add the size of a command, because the block may store a conflicting ballot for which no other entry pays.
         quotas.charge(state, quotas.COMMON, size + MAX_COMMAND_BYTES)
     elif isinstance(data, ClockRepaired):
         quotas.charge(state, quotas.COMMON, size)
@@ -374,12 +375,14 @@ def _repair_times(state: State, entry: Entry) -> None:
     """Lower every later time in the state to the time of a clock repair (§17.12)."""
     now_ms = entry.time_ms
     state.repairs = (*state.repairs, (entry.sequence, now_ms))
-    state.grants = NO_GRANTS  # Their end times were checked against the false time.
+    # End all grants, because their end times were validated against the wrong clock.
+    state.grants = NO_GRANTS
     state.rejoined_ms = {voter: min(time_ms, now_ms) for voter, time_ms in state.rejoined_ms.items()}
     for item in state.status_list.items():
         if not isinstance(item, Approver) and item.time_ms > now_ms:
             state.status_list = state.status_list.with_item(structs.replace(item, time_ms=now_ms))
-    # A withheld device request would otherwise become valid when its false time arrives.
+    # Change each approver's sequence number to invalidate the device requests that were signed before the repair. An
+    # attacker could otherwise keep a request that is dated in the future, and submit it later.
     for name, approver in state.approvers.items():
         _set_approver(state, name, structs.replace(approver, sequence=entry.sequence))
 

@@ -66,7 +66,10 @@ def check_grant(state: State, proposal: Proposal) -> CheckResult | None:
 
 
 def check_revocation(state: State, proposal_id: str) -> CheckResult:
-    """Check whether a revocation would end a grant. The ledger forgets ended grants, so a late one is a duplicate."""
+    """Check whether a revocation would end a grant.
+
+    The ledger keeps no list of ended grants, so revoking a finished proposal that is not in force is a duplicate.
+    """
     number = parse_proposal_id(proposal_id)
     if number in state.grants.by_number:
         return TAKES_EFFECT

@@ -91,7 +91,7 @@ def payer(proposal: Proposal) -> Payer:
     if not proposal.reserve:
         return path(voter, Part.SHARE, group, client)
     if client == LOCAL_OPERATOR:
-        # Holds must leave room for the checkpoint that returns their space.
+        # Holds get only a part of the reserve, so that the operator can still propose a checkpoint to free space.
         return path(voter, Part.OPERATOR, "" if proposal.action == GOVERNANCE else "(holds)")
     if client:
         return path(voter, Part.HOLDS, "(clients)", group, client)
@@ -99,7 +99,10 @@ def payer(proposal: Proposal) -> Payer:
 
 
 def lock_key(proposal: Proposal) -> tuple[str, str, str]:
-    """Return the key of a proposal's lock on its target. The lock binds only the same client at the same voter."""
+    """Return the key of a proposal's lock on its target.
+
+    The lock blocks only further proposals from the same client through the same voter.
+    """
     return proposal.proposer, proposal.requested_by, proposal.target
 
 
@@ -192,7 +195,7 @@ def used_bytes(state: State, key: str) -> int:
 
 
 def part_size(state: State, key: str) -> int:
-    """Return the size in bytes of the part to which a key belongs. The parts of a former voter have none."""
+    """Return the size in bytes of the part to which a key belongs, or 0 for a part of a former voter."""
     voter, part = split_key(key)
     if part is not Part.COMMON and voter not in state.epoch:
         return 0
@@ -289,7 +292,11 @@ def resize_shares(state: State) -> None:
 
 
 def _level(total: int, amounts: Iterable[int]) -> int:
-    """Return the highest level to which all smaller amounts can grow without a sum above `total` (water-filling)."""
+    """Divide `total` into equal shares, and return the size of one share.
+
+    `amounts` has what each party already uses. A party that uses more than a share keeps its amount, and the others
+    divide the rest. For example, a total of 100 with the amounts 10, 10 and 60 gives shares of 20.
+    """
     remaining = sorted(amounts)
     while remaining and remaining[-1] * len(remaining) > total:
         total -= remaining.pop()

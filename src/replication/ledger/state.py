@@ -483,7 +483,11 @@ class State:
         return draft
 
     def _days_at(self, time_ms: int) -> tuple[tuple[int, int], ...]:
-        """Return `days` for the next block. A jump of block time counts as one day, so a wrong clock loses little."""
+        """Return `days` for the next block.
+
+        A jump of many days counts as one day, so that a wrong clock cannot make the ledger forget all finished
+        proposals at once.
+        """
         if abs(time_ms - self.days[-1][0]) < DAY_MS:
             return self.days
         return (*self.days[-REMEMBERED_DAYS:], (time_ms, self.size))

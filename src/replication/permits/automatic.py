@@ -24,7 +24,10 @@ MAX_ATTEMPTS: Final = 3
 
 
 class LostRaceError(Exception):
-    """A call's proposal ended without an approval or a human's rejection, so a new request gets the real answer."""
+    """A call's proposal gave neither a usable approval nor a human's rejection.
+
+    Typically, concurrent calls used up a limit first. `PermitEnforcer.admit` then retries with a new request.
+    """
 
     def __init__(self, review: Review) -> None:
         super().__init__(review.proposal_id)
@@ -54,7 +57,7 @@ class AutomaticCalls:
                         await slots.enter_async_context(self._slots.setdefault(owner, asyncio.Semaphore(size)))
             except TimeoutError:
                 return Review(None, reasons={request.enforcer: "too many calls under a limit wait for the voters"})
-            # A proposal outlives a caller that disconnects, so the task keeps the slots.
+            # The task takes over the slots, because the proposal stays open even if the caller disconnects.
             task = asyncio.create_task(self._await_end(permit, withdrawal_key, voters, slots.pop_all()))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)

@@ -150,7 +150,8 @@ class ConnectionPermits:
         voters = self._enforcer.gate.voters()
         verdicts = [proof.verdict for proof in permit.verdicts.values()]
         heights = sorted((verdict.height for verdict in verdicts if verdict.value is VerdictValue.REVIEW), reverse=True)
-        # Faulty voters could otherwise review and approve a granted destination, which would outlast the grant.
+        # Remember the approval only if a correct voter asked for the review. Faulty voters could otherwise send a
+        # granted destination to review, and its approval would remain after the grant has ended.
         if len(heights) > voters.max_faulty:
             self._approved[connection] = heights[voters.max_faulty]
 

@@ -124,7 +124,7 @@ class ConnectionCall(ToolCall, frozen=True):
 
     @property
     def key(self) -> str:
-        """A key that no tool call has, so that none can redeem or withdraw the connection."""
+        """The store key, with a prefix that keeps any tool call from redeeming or withdrawing this request."""
         return f"{CONNECT} {super().key}"
 
 
@@ -431,7 +431,8 @@ class PermitEnforcer:
                 return None
             review = await self._look_up(stored, permit)
             if stored.status != "pending" and review.decision is Decision.PENDING:
-                # These voters lag behind the one that reported the decision. The run must not pause again for that.
+                # The store already has a decision that these voters have not seen. Wait for them to catch up, so that
+                # the agent's run does not pause a second time.
                 review = await self._approvals.request(permit, self.gate.voters(), CATCH_UP_SECONDS)
             stored = structs.replace(
                 stored,
@@ -481,7 +482,8 @@ class PermitEnforcer:
             await _sleep_until(approved_ms)
             if not await self.in_store(partial(self._store.finish, stored, approved_ms=approved_ms, step=call.step)):
                 return None
-            check_permit(permit, genesis, voters, self._require_running(call), now_ms())  # The write takes time.
+            # Check again, because the permit may have become invalid during the write.
+            check_permit(permit, genesis, voters, self._require_running(call), now_ms())
         except VerificationError as error:
             logger.warning("the approval in %s can no longer be used: %s", stored.proposal_id, error)
             await self.in_store(self._store.finish, stored)
@@ -489,11 +491,12 @@ class PermitEnforcer:
         return permit
 
     async def _end_step(self, call: ToolCall, earlier: StoredCall) -> None:
-        """Let only one resume run a call that needs no review anymore, for example after its approval has lapsed."""
+        """Mark a paused step as used when its call is now allowed without review, so that the call runs only once."""
         if call.step and call.step == earlier.step:
             if not await self.in_store(self._store.use_step, call.key, call.step):
                 raise _error(AlreadyResumedError, call, _ALREADY_RESUMED)
-            self._require_running(call)  # The write takes time.
+            # Check again, because the agent may have been blocked during the write.
+            self._require_running(call)
 
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it."""
@@ -514,7 +517,7 @@ class PermitEnforcer:
             raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
 
     def _is_overdue(self, stored: StoredCall) -> bool:
-        """Return whether a call that ended without a decision has had its time, unlike one that a fault cut short."""
+        """Return whether a call's review deadline has passed, allowing for clock skew."""
         return now_ms() + self.gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
 
     async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
@@ -543,7 +546,10 @@ class PermitEnforcer:
         return review
 
     async def _withdraw_stored(self, stored: StoredCall, step: str = "") -> None:
-        """Withdraw a call even if the caller disconnects. Its retry would find the call finished, and tell no voter."""
+        """Withdraw a call in a task that continues even if the caller disconnects.
+
+        If the withdrawal stopped halfway, a retry would find the call finished in the store and never tell the voters.
+        """
         task = asyncio.create_task(self._finish_and_withdraw(stored, step))
         self._withdrawals.add(task)
         task.add_done_callback(self._withdrawals.discard)
@@ -651,7 +657,7 @@ def _error(
 
 
 def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
-    """Raise the result of the review that the call's step has already had, so that a second resume starts no other."""
+    """Raise `PermitError` if the call's step has finished a review, so that resuming twice starts no new review."""
     if stored is None or (ending := stored.endings.get(call.step)) is None:
         return
     if ending is Ending.REDEEMED:

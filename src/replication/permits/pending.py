@@ -64,12 +64,16 @@ class PendingCallFeed:
 
     @contextmanager
     def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:
-        """Withhold the decision on a call while a request for its permit is open, because its run has not paused."""
+        """Keep `next_decision` from returning a call while a request for its permit is in progress.
+
+        The agent's run has not paused in that case, so no worker must resume it.
+        """
         self._attended[key] += 1
         try:
             yield
         finally:
-            if is_waiting:  # A long wait consists of several requests.
+            if is_waiting:
+                # A waiting client sends one request after another, so also cover the gap before its next request.
                 asyncio.get_running_loop().call_later(RECHECK_SECONDS, self._leave, key)
             else:
                 self._leave(key)
@@ -134,7 +138,7 @@ class PendingCallFeed:
         return await self._enforcer.in_store(self._store.open_calls, scope)
 
     def _in_review(self, scope: Scope, calls: list[OpenCall]) -> list[str]:
-        """Return the keys of the calls that approvers can see, and see to it that the queued calls get there."""
+        """Return the keys of the calls that are in review, and schedule the submission of the queued calls."""
         if any(call.is_queued for call in calls):
             self._enforcer.submit_later(scope.account)
         return [call.key for call in calls if call.status == "pending" and not call.is_queued]
@@ -158,7 +162,8 @@ class PendingCallFeed:
 
     async def _watch(self, key: str) -> None:
         try:
-            with suppress(ReplicationError):  # A call outlasts an outage.
+            # Ignore an outage. The call stays pending, and the next watcher asks again.
+            with suppress(ReplicationError):
                 if not await self._enforcer.refresh(key, LONG_POLL_SECONDS):
                     return
             await asyncio.sleep(RETRY_SECONDS)

@@ -281,7 +281,8 @@ class CallStore:
             ended = structs.replace(ended, step=current.step, endings=current.endings)
             if proposal_id or current.endings:
                 _save(database, _with_ending(ended, step, ending) if step and is_unused else ended)
-            else:  # Approvers never saw the call, and an agent could create any number of such calls.
+            else:
+                # Keep no record of a call that approvers never saw, because an agent could fill the store with them.
                 database.execute("DELETE FROM calls WHERE key = ?", (call.key,))
                 self._keys.discard(call.key)
             return is_unused
@@ -396,7 +397,8 @@ def _keys(database: sqlite3.Connection) -> set[str]:
 
 
 def _find(database: sqlite3.Connection, key: str) -> StoredCall | None:
-    # A call that was only hidden would miss its withdrawal, and return when a wrong clock is corrected.
+    # Delete an expired call instead of filtering it out. If the clock is ahead, a withdrawal would not find the
+    # filtered call, and the call would reappear once the clock is corrected.
     database.execute("DELETE FROM calls WHERE key = ? AND keep_until_ms < ?", (key, now_ms()))
     row = database.execute("SELECT call FROM calls WHERE key = ?", (key,)).fetchone()
     return None if row is None else msgspec.json.decode(row[0], type=StoredCall)

@@ -47,7 +47,7 @@ delay every later request.
 """
 
 NOTICES_PER_TRANSCRIPT: Final = 2
-"""A voter can declare that it reads transcripts, and ask for a second upload."""
+"""The number of notices that a voter may send per transcript: one to enable uploads, and one to ask for a resend."""
 
 _CLOSED: Final = "the client is closed"
 

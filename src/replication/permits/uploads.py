@@ -38,13 +38,13 @@ MAX_SENT_HEADS: Final = 16_384
 """The number of heads that are remembered as sent."""
 
 ACCOUNT_RESEND_BYTES: Final = 2 * 2**20
-"""The bytes per second that a voter can have sent again for one account."""
+"""The rate limit, in bytes per second, for resending one account's transcripts to a voter."""
 
 VOTER_RESEND_BYTES: Final = 8 * 2**20
-"""The bytes per second that a voter can have sent again for all accounts."""
+"""The rate limit, in bytes per second, for resending the transcripts of all accounts to a voter."""
 
 RESEND_BURST_SECONDS: Final = 32
-"""The time for which a voter saves up both allowances, so that it can refill its cache after a restart."""
+"""The burst size of both rate limits, in seconds at the full rate. It lets a restarted voter refill its cache."""
 
 _encode: Final = json.Encoder().encode
 
@@ -183,7 +183,7 @@ class Uploads:
             self._queues.popitem(last=False)
 
     def _start(self, offer: _Offer, now: float) -> _Upload | None:
-        """Begin an upload after the longest beginning that the voter should have, or return None to skip it."""
+        """Start to upload the transcript entries that the voter lacks, or return None if the offer has lapsed."""
         offer.is_queued = False
         transcript = offer.transcript()
         if transcript is None or offer.expires < now:

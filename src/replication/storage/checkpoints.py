@@ -84,9 +84,10 @@ class _Builder:
         """The part that pays for each kept entry, by sequence number."""
         self._surviving = Counter[str]()
         self._gap = 0
-        """The tally of the newest approved call that no limit can count.
+        """The audit sequence number of the tally of the newest approved call that no limit can count.
 
-        Its record stays, so that a voter notices if a longer window or a clock repair brings it back into a window.
+        The call's record is kept. If a longer window or a clock repair later covers the call, the record shows the
+        voter that its totals are incomplete.
         """
 
     def run(self, counts: Counts) -> Generator[None, None, Checkpoint]:
@@ -308,7 +309,8 @@ def _prune_proposal(store: Store, number: int) -> int:
         return charges.PAGE_BYTES
     evidence = store.disclosures.get(number)
     store.disclosures.erase([number])
-    return 2 * charges.PAGE_BYTES + (0 if evidence is None else len(evidence.line))  # Two indexes have random keys.
+    # Count one page for each of the two indexes with random keys, in which deleted rows rarely share a page.
+    return 2 * charges.PAGE_BYTES + (0 if evidence is None else len(evidence.line))
 
 
 def _prune_block(store: Store, height: int) -> int:

@@ -649,7 +649,8 @@ class Store:
         connection.executemany(INSERT_PROPOSAL, new)
         connection.executemany(
             "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ?, "
-            "approved_ms = IFNULL(approved_ms, ?) WHERE number = ?",  # A receipt must not undo a clock repair.
+            # Keep an existing approval time when a receipt updates the row, because a clock repair may have lowered it.
+            "approved_ms = IFNULL(approved_ms, ?) WHERE number = ?",
             [(*_outcome(finished), finished.number) for finished in changed.values()],
         )
         connection.executemany("INSERT INTO ballots VALUES (?, ?)", ballots)

@@ -65,7 +65,7 @@ Further accounts share the subtree of the account `*`, which bounds the memory o
 """
 
 MAX_OPEN_SUBTREES: Final = 4096
-"""The number of subtrees in a segment from which each enforcement point gets only an equal share of this number."""
+"""A soft limit on the subtrees in a segment. Once it is reached, each enforcement point gets an equal share of it."""
 
 MAX_SUBTREE_SIZE: Final = 512
 """The number of verdicts after which an account starts another subtree, which bounds the work to prove or drop one."""
@@ -97,7 +97,10 @@ SUBTREE_BYTES: Final = 1024
 """The space that a subtree is charged for its Merkle path, its names and its share of the segment's row."""
 
 RESERVED_NUMBERS: Final = 2**26
-"""The numbers that a segment reserves if they are ahead of the clock. No node signs this many verdicts in a minute."""
+"""How many verdict numbers a segment reserves on disk after the clock was set back, so that a restart reuses none.
+
+No node signs this many verdicts in a minute.
+"""
 
 MIN_ESTIMATE_FULLNESS: Final = 0.01
 """The used fraction of the size limit below which the log is too small to predict its own growth."""
@@ -433,7 +436,9 @@ class VerdictLog:
         return self._chunk
 
     def _begin_segment(self, first: int, now_ms: int) -> _OpenSegment:
-        if first > 1000 * now_ms:  # The clock was set back, so it would not keep a restart from reusing these numbers.
+        if first > 1000 * now_ms:
+            # The clock was set back. A restart derives its first number from the clock and could reuse these numbers,
+            # so reserve them on disk.
             with self._synced_transaction():
                 self._connection.execute(_SET_MARK, ("reserved", first + RESERVED_NUMBERS))
         return _OpenSegment(first, first, now_ms)
@@ -444,7 +449,8 @@ class VerdictLog:
             while written < len(data):
                 written += os.pwrite(self._tail.fileno(), data[written:], self._tail_bytes + written)
         except OSError:
-            with guarded(self._path):  # Entering it for every write would slow permits down.
+            # Enter `guarded` only after a failure, because entering it for every write would slow permits down.
+            with guarded(self._path):
                 raise
         self._tail_bytes += written
 

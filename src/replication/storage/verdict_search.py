@@ -129,7 +129,7 @@ def _number(connection: sqlite3.Connection, query: str, *parameters: int) -> int
 
 
 def _chunk_of(connection: sqlite3.Connection, number: int) -> int:
-    """Return a row ID that is not above the ID of any row with a verdict from `number` on."""
+    """Return the row ID at which a scan must start to find all verdicts from `number` on."""
     return _number(connection, "SELECT chunk FROM verdicts WHERE first <= ? ORDER BY first DESC LIMIT 1", number) or 0
 
 
@@ -216,7 +216,10 @@ class _Search:
         return match or _number(self._connection, f"{rows} LIMIT 1 OFFSET ?2", row, MAX_TIME_SCAN_ROWS)
 
     def _seek(self, row: int) -> int | None:
-        """Return the nearest row from `row` on that has a term of each group, or any row at the end of the budget."""
+        """Return the nearest row from `row` on that has a term of each group, or None.
+
+        After `MAX_SEARCH_STEPS`, return the row that the search has reached, even if that row does not match.
+        """
         is_forward = self._query.is_forward
         self._steps += 1
         if not self._groups:

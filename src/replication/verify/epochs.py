@@ -156,7 +156,10 @@ class EpochChain:
         return next(epoch for epoch in reversed(self.epochs) if epoch.number <= number)
 
     def at_time(self, time_ms: int) -> Epoch:
-        """Return the last epoch that began before a time. A clock repair makes times ambiguous, so only display it."""
+        """Return the last epoch that began before a time.
+
+        Use the result only for display. After a clock repair, the same time can belong to two epochs.
+        """
         begun = (index for index, end in enumerate(self.ends, 1) if end.time_ms < time_ms)
         return self.epochs[max(begun, default=0)]
 

@@ -11,7 +11,7 @@ _LONGEST_MS = 90 * 86_400_000
 
 
 def check_grant(proposal: Proposal) -> None:
-    """Check that exactly a `grant` proposal has a scope, and that it has one agent and erasable evidence."""
+    """Check that a `grant` proposal has a scope, one agent and erasable evidence, and that no other has a scope."""
     is_grant = proposal.action == "grant"
     require((proposal.grant is not None) == is_grant, "only a grant proposal has the scope of a grant, and it must")
     if is_grant:

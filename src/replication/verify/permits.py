@@ -62,7 +62,8 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
 def _end_ms(permit: Permit, report: CertificateReport, voters: Epoch) -> int:
     """Return when an approval expires. It has the long lifetime only if a human provably took part.
 
-    An approver's signature proves that. Only its voter vouches that a vote is manual, so that takes f + 1 votes.
+    The proof is an approver's signature, or f + 1 manual approvals. Fewer are not enough, because a faulty voter can
+    falsely mark its vote as manual.
     """
     manual = sum(report.votes[voter] == "approve" for voter in report.votes_requested_by)
     has_human = "approve" in report.approvals.values() or manual > voters.max_faulty

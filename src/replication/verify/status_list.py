@@ -141,7 +141,8 @@ def _check_attestation(
     latest = known.latest
     matches_header = attestation.height == 0 if header is None else attestation.block == header.hash
     require(matches_header, "the head attestation is for another block than the commit certificate")
-    # Only the voters of the next block can attest that there is none. The digest also exposes a withheld epoch proof.
+    # Only the voters who would sign the next block can attest that no newer block exists. Comparing the digest of the
+    # voters also detects a withheld epoch proof.
     is_current = attestation.epoch >= latest.number and attestation.voters == latest.digest
     require(
         is_current, f"the head attestation is not from the voters of epoch {latest.number}, the latest proven epoch"

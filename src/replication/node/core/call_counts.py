@@ -26,7 +26,7 @@ MAX_ACCOUNT_CALLS: Final = 256
 """The maximum number of counted calls of one account."""
 
 DEFAULT_MAX_CALLS: Final = 8192
-"""The number of counted calls that fit into memory outside a node, which derives its own from `memory_mib`."""
+"""The default maximum number of counted calls. A running node derives its maximum from `memory_mib` instead."""
 
 STORED_BYTES: Final = 5 * 1024
 """The space that a counted call with the longest names takes in the node's database, with its overflow page."""
@@ -132,7 +132,7 @@ class CallCounts:
         self._remove([call for call in self if covers(family, call.root) and call.audit_size <= audit_size])
 
     def lower_times(self, repair_ms: int) -> None:
-        """Date every later call at the time of a clock repair, so that it counts for one more window."""
+        """Lower each call's time to at most `repair_ms`, so that a call dated in the future expires a window later."""
         for call in [replace(call, time_ms=repair_ms) for call in self if call.time_ms > repair_ms]:
             self._insert(call)
             self.writes[STORAGE_PREFIX + call.key] = encode(call)
@@ -157,7 +157,8 @@ class CallCounts:
     def _shrink(self, accounts: list[list[CountedCall]], count: int, now_ms: int) -> None:
         """Forget `count` calls of one enforcement point's accounts.
 
-        The calls beyond the threshold go first, because they decide nothing. The least recently active accounts follow.
+        Calls in excess of an account's quarantine threshold are dropped first, because the account still reaches the
+        threshold without them. The calls of the least recently active accounts are dropped next.
         """
         accounts.sort(key=lambda calls: calls[-1].time_ms)
         surplus = [call for calls in accounts for call in calls[: -self._rule_of(calls[0].root).threshold]]

@@ -26,7 +26,7 @@ MAX_ACCOUNT_DENIALS: Final = 1_000
 """The number of cached denials at which an account is full. It is also the highest value of `evidence.refusals`."""
 
 DEFAULT_MAX_DENIALS: Final = 20_000
-"""The capacity outside a node, which derives its own from `memory_mib`."""
+"""The default maximum number of remembered denials. A running node derives its maximum from `memory_mib` instead."""
 
 
 class _Denial(NamedTuple):

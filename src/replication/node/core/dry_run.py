@@ -41,7 +41,10 @@ _NEWCOMER: Final = "(probe)"
 _SALT: Final = "0" * 32
 _REVIEW_ALL: Final = Restriction(review=("*",))
 _EVIDENCE: Final = split_evidence(QUARANTINE, encode({"text": "x" * 8192}), _SALT)[0]
-"""More than the evidence and the verdicts of a typical proposal, so that the test fails before real proposals do."""
+"""The evidence of a test proposal.
+
+It is larger than the evidence and verdicts of a typical proposal, so that the test fails before real proposals do.
+"""
 
 _Party = tuple[str, str]
 """A client and one of its agents, or a client and an empty string."""
@@ -72,7 +75,7 @@ def refusals(state: State, voter: str, now_ms: int) -> tuple[Refusal, ...]:
         if (operation, "", "") in found or (operation, client, "") in found:
             continue
         outcome = _admit(state, _proposal(state, voter, operation, client or _NEWCOMER, agent or _NEWCOMER))
-        # These two refusals are what the voters have decided, or are deciding.
+        # A blocked agent or a locked target results from normal voting, so neither is reported as a problem.
         if outcome is not None and outcome.reason not in (Reason.AGENT_BLOCKED, Reason.TARGET_LOCKED):
             found[operation, client, agent] = Refusal(operation, outcome.reason, outcome.message, client, agent)
     return tuple(found.values())
@@ -127,7 +130,8 @@ def _largest_payers(state: State, voter: str, part: Part) -> list[list[_Party]]:
     for key in state.charged_bytes:
         if key.startswith(prefix):
             client, _, agent = key.removeprefix(prefix).partition(" ")
-            if client != quotas.APPROVERS:  # Their stops fall back on the reserve, and they propose nothing else.
+            # Skip the approvers' quota. It pays only for stop requests, which use a reserve when the quota is full.
+            if client != quotas.APPROVERS:
                 used[client, agent] = quotas.used_bytes(state, key)
     with_agents = {client for client, agent in used if agent}
     kinds = (

@@ -14,7 +14,7 @@ from replication.schema.records import Disclosure
 
 
 class GrantIndex:
-    """The grants in force whose evidence this node has. A grant without its evidence gives no origin.
+    """An index of the grants in force. A grant is ignored until this node has the evidence that contains its value.
 
     Args:
         evidence_of: A function that reads the evidence of a proposal by its number. Only `load` calls it.
@@ -28,7 +28,7 @@ class GrantIndex:
         """The proposal numbers by `Grant.key`."""
 
     def load(self, table: GrantTable, *, has_new_evidence: bool = False) -> None:
-        """Follow the table of the state that was last written."""
+        """Update the index to match `table`, the grants of the state that was last written to disk."""
         if table is self._table and not has_new_evidence:
             return
         self._table = table

@@ -92,7 +92,7 @@ class Inbox:
         return sender, raw
 
     def forget(self, sender: str) -> None:
-        """Drop a sender's messages and debts, so that the holder of its next key does not inherit them."""
+        """Drop a sender's queued messages and reset its rate limit, so that neither carries over to its next key."""
         for lane in (sender, *(sender + name for name in _LANES)):
             self.length -= len(self._waiting.discard(lane))
             self._paused_until_ms.pop(lane, None)

@@ -85,7 +85,9 @@ class LimitCounter:
             for limit in compile_limits(file):
                 settings = limit.settings
                 key: Hashable = _scope(file, self._set), limit.tools, settings.sum, settings.per, limit.window_ms
-                if key in self._totals:  # Two limits count the same, such as one that reviews and one that denies.
+                if key in self._totals:
+                    # Two limits can count the same calls, for example with a lower maximum for review than for denial.
+                    # Adding the name gives each limit its own totals.
                     key = key, limit.name
                 self._totals[key] = previous.get(key) or LimitTotals(limit, is_loading=is_loading)
                 self._totals[key].change(limit)
@@ -153,7 +155,8 @@ class LimitCounter:
         covering = self.covering(call)
         for totals, charge, invalid in _charges(call, [item for item in covering if call.digest not in item.calls]):
             totals.open(call.digest, OpenCall(kind, charge, invalid), now_ms, is_late=is_late)
-        if covering and self.rejection(call.digest):  # The call will end soon, so it must not cause denials meanwhile.
+        # A call that this voter rejects will end soon, so its amount must not cause denials of other calls meanwhile.
+        if covering and self.rejection(call.digest):
             for totals in covering:
                 if totals.calls[call.digest].standing is Standing.WITHIN:
                     totals.set_standing(totals.calls[call.digest], Standing.UNCLASSIFIED)

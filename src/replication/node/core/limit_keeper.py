@@ -41,7 +41,7 @@ class LimitKeeper:
         self.is_starting = False
         self._store = store
         self._after = 0
-        """The tally of the last call that the loading limits have counted."""
+        """The position at which loading continues: the audit sequence number of the last counted call's tally."""
         self.configure(policy_set)
         self.is_starting = self.is_loading
 
@@ -54,7 +54,8 @@ class LimitKeeper:
         """Switch to other policy files."""
         self.counter.configure(policy_set, is_loading=True)
         self._recount(self._store.state, lambda _: False)
-        self.load()  # A short history then interrupts no call.
+        # Load the first page now. If the history fits into that page, no call has to wait for the totals.
+        self.load()
 
     def written(self, write: Write) -> None:
         """Apply the blocks and the fetched evidence that the node has written."""
@@ -108,7 +109,8 @@ class LimitKeeper:
             ended = state.block.results[tally.proposal]
             if ended.action == PERMIT:
                 self.counter.close(ended.request_id, state.time_ms, is_approved=ended.decision is Decision.APPROVED)
-        if execution.base.awaits_repair:  # Calls that left a window under the false time are in it again.
+        # A clock repair moves block time back, which can bring expired calls back into a window.
+        if execution.base.awaits_repair:
             self._recount(state, lambda _: True)
         self._advance(state)
         for item in state.block.effects.opened:
@@ -143,7 +145,10 @@ class LimitKeeper:
 
 
 def kind_of(call: PendingCall, epoch: Epoch) -> CallKind:
-    """Return what a proposal asks for. Faulty voters alone cannot declare an excess."""
+    """Return the kind of approval that a call needs.
+
+    `EXCESS` requires f + 1 verdicts that report an exceeded limit, so that faulty voters alone cannot cause it.
+    """
     if call.is_automatic:
         return CallKind.AUTOMATIC
     warnings = sum(verdict.excess for voter, verdict in call.verdicts.items() if voter in epoch)

@@ -83,7 +83,7 @@ class LimitTotals:
         self._waiting: dict[str, OpenCall] = {}
         self._reserved = Counter[tuple[Standing, str]]()
         self._gaps: dict[str, int] = {}
-        """The time until which an uncounted call is in the window, by cause."""
+        """The time until which the totals are incomplete because they omit an approved call, by cause."""
 
     @property
     def lacks_evidence(self) -> bool:
@@ -128,7 +128,8 @@ class LimitTotals:
     def open(self, digest: str, call: OpenCall, now_ms: int, *, is_late: bool) -> None:
         """Add a call, in the order of the audit log. `is_late` means that an earlier block committed the call."""
         self.advance(now_ms)
-        # Other voters may have recorded an excess at the call's own block, and have given its room away since.
+        # Reject an automatic call that cannot be classified at the block that committed it. Other voters may have found
+        # it over the limit at that block, and approved later calls without counting it.
         if call.kind is CallKind.AUTOMATIC and (is_late or call.charge is None or self.problem(now_ms)):
             call.rejection = f'the voter could not count "{self.limit.description}" when the call was committed'
         self.calls[digest] = self._waiting[digest] = call
@@ -169,7 +170,8 @@ class LimitTotals:
         call.rejection = self.shortage(call.charge, now_ms, with_unclassified=True)
         if not call.rejection:
             return Standing.WITHIN
-        # A restarted voter classifies a call in review again, and can find room for it by then.
+        # A call in review is never certain to exceed the limit, because a voter that restarts classifies it again and
+        # may then find that it fits.
         is_certain = call.kind is CallKind.AUTOMATIC and self.shortage(call.charge, now_ms)
         return Standing.EXCESS if is_certain else Standing.UNCLASSIFIED
 

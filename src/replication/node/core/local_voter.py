@@ -494,7 +494,8 @@ class LocalVoter:
     def begin_epoch(self) -> None:
         """Requeue the uncommitted votes at the start of an epoch, because the previous epoch's ballots are invalid."""
         self._ballots.clear()
-        self.archived = None  # The change may have been a checkpoint, whose space must not be returned again.
+        # A checkpoint may have ended the epoch. Approving that checkpoint again would refund its space twice.
+        self.archived = None
         for item in self._application.state.open.values():
             self._resubmit_vote(item)
         # Also runs at startup; f or the group may have changed.
@@ -538,7 +539,10 @@ class LocalVoter:
         return refused(Reason.APPROVERS_REQUIRED, message, item.id)
 
     def _forget_future(self, repair_ms: int) -> None:
-        """Free the early vote slots that proposals from before a clock repair would keep until their false time."""
+        """Forget the uncommitted proposals that are dated in the future after a clock repair.
+
+        They would otherwise occupy early vote slots until block time has passed their wrong creation times.
+        """
         self._purged_ms = 0
         for digest, tracked in list(self._known.items()):
             if not tracked.is_open and tracked.created_ms > repair_ms + MAX_PROPOSAL_AHEAD_MS:

@@ -117,7 +117,10 @@ def manual_evaluation(request: PermitRequest) -> Evaluation:
 
 
 def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
-    """Return whether the proposal of a pending call has everything that the policy would have seen of the call."""
+    """Return whether the policy can evaluate a pending call again from its proposal alone.
+
+    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
+    """
     is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
     return not is_masked and not (reads_transcripts and request.transcript)
 

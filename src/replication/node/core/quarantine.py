@@ -181,7 +181,7 @@ class QuarantinePolicy:
         self._own: dict[str, str] = {}
         """This voter's open automatic proposals, by digest."""
         self._unsupported: set[str] = set()
-        """The digests of those proposals that the count no longer supports, normally because of a release."""
+        """The digests in `_own` whose targets are now below the threshold, normally because of a release."""
         self._marks: dict[str, set[str]] = {}
         """The approvers who have marked each pending call as an attack. A restart forgets them."""
         self._has_new_block = False
@@ -321,7 +321,10 @@ class QuarantinePolicy:
                 case.due_ms -= step_ms
 
     def take_writes(self, now_ms: int, *, is_writing: bool) -> dict[str, bytes | None]:
-        """Return the changes to store. They cause a write of their own at most once in `SAVE_MS`."""
+        """Return the changes to the counted calls that the caller must store now.
+
+        Unless the node is writing anyway (`is_writing`), changes are held back until `SAVE_MS` after the last save.
+        """
         if not self._counts.writes or not (is_writing or now_ms >= self._saved_ms + SAVE_MS):
             return {}
         self._saved_ms = now_ms
@@ -397,7 +400,7 @@ class QuarantinePolicy:
         return calls if len(calls) >= self._rule(target).threshold else []
 
     def _on_release(self, execution: Execution, release: FinishedProposal) -> None:
-        """Forget the calls to which the ended holds were the answer, so that those calls do not renew the holds.
+        """Forget the calls that were counted before the released holds, so that they cause no new quarantine.
 
         All other calls stay. Otherwise a faulty voter could erase a count by releasing a hold that means nothing.
         """
@@ -412,7 +415,7 @@ class QuarantinePolicy:
             is_seen = digest in state.open and state.open[digest].number <= release.seen
             if is_seen and covers(release.target, target) and target not in self._cases:
                 self._unsupported.add(digest)
-        # A count that reached the threshold under the hold has no case, because the hold made it unnecessary.
+        # An agent that reached the threshold while it was blocked has no `_Case`, so open one now.
         for target in dict.fromkeys(call.root for call in self._counts):
             if covers(release.target, target):
                 self._open_case(target, state.time_ms)

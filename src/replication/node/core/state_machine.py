@@ -821,7 +821,7 @@ class Core:
 
     @property
     def _awaits_other_ballots(self) -> bool:
-        """Whether this voter would spend a block on its ballot alone, while the others' ballots are on their way.
+        """Whether this voter, as the coordinator, should delay its ballot so that it shares a block with the others.
 
         All voters vote on an automatic call when they commit it, and the coordinator commits first.
         """
@@ -841,7 +841,7 @@ class Core:
         """The earliest time at which this voter may send its next ballot of votes on committed proposals."""
         if self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT:
             return 0
-        # Longer than a coordinator can delay one ballot without being replaced, so that the queue cannot grow.
+        # Wait longer than a coordinator can delay one ballot without being replaced, so that ballots cannot pile up.
         return self._last_ballot_ms + (self.application.epoch.n + 2) * self.replica.busy_timeout_ms
 
     def _submit_due(self, now_ms: int) -> bool:

@@ -131,7 +131,9 @@ class ApprovalService:
     def _on_ended(self, digest: str, ending: asyncio.Task[Outcome]) -> None:
         del self._endings[digest]
         if not ending.cancelled():
-            ending.exception()  # The node is stopping, which each RPC learns from its next read.
+            # Keep asyncio from logging the error. It means that the node is stopping, which each RPC learns from its
+            # next read.
+            ending.exception()
 
     async def withdraw_approval(self, rpc_request: WithdrawApprovalRequest, caller: Caller) -> ApprovalStatus:
         """Withdraw a tool call unless it has already ended, and return its status.
@@ -194,7 +196,8 @@ class ApprovalService:
     def _on_ordered(self, ordering: asyncio.Task[ApprovalStatus]) -> None:
         self._orderings.discard(ordering)
         if not ordering.cancelled():
-            ordering.exception()  # The RPC may have ended, and its retry will meet the same error.
+            # Keep asyncio from logging the error if the RPC has already ended. A retry gets the same error.
+            ordering.exception()
 
     async def _order(self, permit: Permit, key: str, turns: AsyncExitStack) -> ApprovalStatus:
         async with turns:

@@ -142,7 +142,8 @@ class ClientService:
 
     async def _propose_for(self, request: messages.ProposeRequest, requested_by: str) -> ProposalInfo:
         if request.request_id.startswith(REQUEST_PREFIX):
-            # The voter would take a rejection of this proposal as a reason not to propose the hold itself.
+            # The voter would mistake this proposal for its own automatic one. If the proposal were rejected, the voter
+            # would then stop proposing the quarantine.
             problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
             raise field_error("request_id", problem)
         if request.action == PERMIT:
@@ -326,7 +327,8 @@ class ClientService:
             lambda store: check_device_statement(store.state.at(now_ms()), statement).outcome
         )
         outcome = _accepted(outcome or await self._relay(statement))
-        # A client compares the responses of several voters, and a retry cannot find the entry of a revocation.
+        # Report entry 0 for every revocation. A voter that sees the revocation as a duplicate does not know its entry,
+        # and the client needs matching responses from several voters.
         return messages.StatementInfo(outcome.proposal_id, 0 if isinstance(record, RevokeGrant) else outcome.entry)
 
     def _require_enrolled(self, signed: _Submitted) -> None:
@@ -382,7 +384,8 @@ class ClientService:
     async def _request_grant(self, signed: _Submitted, record: RequestGrant, caller: Caller) -> messages.StatementInfo:
         """Propose a grant for an approver, whose role need not allow proposals."""
         self._require_enrolled(signed)
-        # All voters derive the same request. No node stores the signature, so the salt is as erasable as a random one.
+        # Derive the request ID and the salt from the signature, so that all voters build the same request. No node
+        # stores the signature, so the salt cannot be recomputed after the evidence is erased.
         digest = sha256(signed.signature).hexdigest()
         info = await self.propose_grant(messages.ProposeGrantRequest(digest[:32], digest[32:], record.grant), caller)
         return messages.StatementInfo(info.id, info.entry)
@@ -399,7 +402,10 @@ class ClientService:
         return proposal
 
     async def _approved_grant(self, proposal_id: str) -> ProposalInfo:
-        """Return the proposal of a grant. The ledger would report the revocation of a mistyped ID as a success."""
+        """Return the proposal of an approved grant, or raise `RequestRejectedError`.
+
+        Without this check, the ledger would report the revocation of a mistyped ID as a success.
+        """
         proposal = await self._proposal(proposal_id)
         if proposal.grant is None or not proposal.approved:
             message = f"{proposal_id} is not an approved grant. Run `acp grants` to see the grants."

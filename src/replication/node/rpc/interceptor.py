@@ -279,7 +279,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         return replace(caller, voter_key=self._voter_keys.proven_key(caller.identity.name, caller.fingerprint, hello))
 
     def _limit_abandoned_calls(self, method: str, context: Context) -> str:
-        """Drop a call and close its connection if the caller has abandoned too many calls, or return its account."""
+        """Apply the rate limit on abandoned calls, and return the name of the caller's account.
+
+        If the caller has exceeded the limit, this call is canceled and its connection is closed.
+        """
         try:
             caller = self._identify(method, context)
         except CertificateError:  # `_enter` rejects the call.

@@ -145,7 +145,8 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     unanswered_bytes: int = 0
-    cpu_ms: float = MIN_CHARGE_MS  # A new stream is charged at once, so reopening a stream evades no pause.
+    # Starting at the threshold triggers a charge at once, so a caller cannot avoid a pause by reopening its stream.
+    cpu_ms: float = MIN_CHARGE_MS
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -263,7 +264,8 @@ class PermitService:
         if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
             self._budget = self._new_budget()
         elif previous.info.shadow_agents != policy.info.shadow_agents:
-            self._budget.forgive()  # Otherwise a debt from shadow mode would refuse calls afterward.
+            # CPU time that was used in shadow mode must not cause refusals once the policy is enforced.
+            self._budget.forgive()
         self._is_shadow.cache_clear()
         self._evaluator.denials.forget_cached()
         for stream in self._handlers:
@@ -475,11 +477,12 @@ class PermitService:
                 judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
             else:
                 judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
-            if refusal is _IN_DEBT and self._is_shadow(account):  # The request will be allowed, so it must be valid.
+            # Shadow mode allows a request that is over its CPU budget, so the request must still be validated.
+            if refusal is _IN_DEBT and self._is_shadow(account):
                 judgment = judgment or _check_contents(request)
             is_exempt = refusal is _IN_DEBT and request.tool == CONNECT  # A connection costs the policy nothing.
             judgment = judgment or (None if is_exempt else refusal) or _check_contents(request)
-            # A request that was refused early has not been checked for secrets without masks.
+            # A request that was refused early may contain unmasked secrets, so check it before logging its arguments.
             if logs_arguments and (judgment is None or _check_contents(request) is None):
                 keep_arguments(request)
             if judgment is None:
@@ -740,7 +743,8 @@ class PermitService:
             raise NotSigningError(f"The node is not signing: {reason}") from error
         if not self._states or states[0] is not self._states[0] or states[-1] is not self._states[-1]:
             if self._states and states[0].epoch.repaired > self._states[0].epoch.repaired:
-                self._evaluator.denials.clear(EVERY_TARGET)  # They would last until their false times.
+                # After a clock repair, cached denials could otherwise expire far in the future.
+                self._evaluator.denials.clear(EVERY_TARGET)
             self._states = states
             self._hold_reason.cache_clear()
             self._restriction_on.cache_clear()
@@ -840,14 +844,17 @@ class PermitService:
 
 
 def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Excerpt]) -> tuple[Excerpt, ...]:
-    """Return the excerpts that an enforcement point needs to submit calls to approvers. It receives no others."""
+    """Return the excerpts of the `review` verdicts, which the enforcement point passes on to approvers.
+
+    The excerpts of other verdicts are not sent to the enforcement point.
+    """
     if not excerpts:
         return ()
     return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
 
 
 def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
-    """Return an outcome of a replaced policy, which decides its own request but not a retry."""
+    """Return an outcome with denial caching turned off, so that a replaced policy does not decide retries."""
     if isinstance(outcome, Evaluation):
         return replace(outcome, deny_cache_seconds=0)
     return outcome

@@ -187,7 +187,8 @@ class PolicyReloader:
         policy = ActivePolicy(config, self._files.path)
         self._require_groups(policy, self._policy_table_file(config))
         core = self._driver.core
-        # A voting rule that was lowered since must not block an urgent edit of something else.
+        # Exempt the limits that are already in force. If the voting rules no longer allow their windows, that must not
+        # block an urgent edit elsewhere in the policy.
         in_force = [totals.limit.settings for totals in core.limit_counter.enforced]
         require_windows(policy.policy_set, core.application.epoch.rules, in_force)
         try:

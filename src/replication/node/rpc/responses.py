@@ -133,7 +133,10 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
 
 
 def _is_standard_stop(proposal: Proposal, rules: ClusterRules) -> bool:
-    """Return whether a proposal is a stop in which the proposer has chosen nothing that could make it fail."""
+    """Return whether a proposal is a stop with no evidence, and with the default voting window and expiry.
+
+    A faulty proposer could choose other values to make the stop fail.
+    """
     standard = NO_EVIDENCE, rules.window_ms(proposal.action), rules.expiry_ms(proposal.action)
     return proposal.is_stop and (proposal.evidence, proposal.window_ms, proposal.expiry_ms) == standard
 

@@ -137,7 +137,7 @@ class TranscriptIntake(Generic[Key]):
 
     def _cancel_uploads(self) -> None:
         for account, upload in list(self._uploads.items()):
-            # The cache is in the middle of another enforcement point's upload, so the request continues later.
+            # Defer `settle`, because the cache calls this method while it adds another enforcement point's upload.
             asyncio.get_running_loop().call_soon(self.settle, upload.request, self.abandon(account))
 
     def _append(self, upload: _Upload, account: str, data: bytes, now: float) -> None:

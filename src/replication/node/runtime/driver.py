@@ -146,7 +146,7 @@ class Driver:
         """An event that is set, and then replaced, whenever the status list has a new head."""
         self._list_version: object = None
         self._list_offset = 0, 0.0
-        """The number of clock repairs, and the furthest that a status list has since been ahead of `steady_ms`."""
+        """The number of clock repairs, and the largest lead of a status list over `steady_ms` since the last one."""
         self._pages: deque[tuple[Fetch, Sequence[tuple[Block, QuorumCertificate]], int]] = deque()
         """Fetched pages that the core has not consumed yet, as tuples of request, blocks and the peer's reported
         height.
@@ -171,10 +171,11 @@ class Driver:
         return now_ms
 
     def status_list_age_ms(self) -> int:
-        """Return the age of the status list in milliseconds, or minus the lead of a false time that gates remember.
+        """Return the age of the status list in milliseconds, or a negative value if the cluster needs a clock repair.
 
-        A gate counts on from the latest time that it has seen, so correct status lists look stale to it until a clock
-        repair. The node counts in the same way, because its current status list no longer shows that problem.
+        A gate measures age from the latest timestamp that it has seen. After a status list that was dated too far in
+        the future, correct status lists therefore look stale to the gate. The node tracks the same estimate of the
+        time, and in that case returns how far the estimate is ahead of the host's clock, as a negative number.
         """
         rules = self.core.application.epoch.rules
         lead_ms = round(steady_ms() + self._list_offset[1]) - host_time_ms()
@@ -473,9 +474,11 @@ class Driver:
     def _request_policy_votes(self) -> None:
         policy = self._active_policy
         for proposal, evidence in self.core.take_policy_requests():
-            if policy is None or self._policy is None:  # A reload is in progress, and repeats the request.
+            if policy is None or self._policy is None:
+                # A reload is in progress. It passes the proposal to the new policy when it completes.
                 continue
-            # The issuer can create an operator, so a broad rule would otherwise let the issuer replace the voters.
+            # A policy votes on governance only if it opts in. Otherwise a compromised issuer could create an operator,
+            # propose new voters, and have a broad rule approve them.
             is_withheld = proposal.action == GOVERNANCE and not policy.settings.evaluates_governance
             if proposal.call is not None:
                 self._evaluate_pending_call(proposal, evidence, policy, self._policy)

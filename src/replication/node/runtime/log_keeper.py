@@ -140,7 +140,8 @@ async def download(fetch: Callable[[int], Awaitable[tuple[list[bytes], int]]], i
     while not installer.is_complete:
         lines, position = await fetch(position)
         installer.add(lines)
-        # Each request has a deadline, so a faulty peer cannot delay the others indefinitely. Line endings are padding.
+        # Require full pages, so that a faulty peer cannot prolong the download with many small responses. Trailing
+        # whitespace is not counted, because the peer could use it as padding.
         size = sum(len(line.rstrip()) for line in lines)
         require(installer.is_complete or size >= PAGE_BYTES, "a page of the state is short")
 
@@ -152,7 +153,10 @@ def _epoch_chain(store: Store) -> EpochChain:
 
 
 def require_range(store: Store, height: int) -> None:
-    """Require a height at which the previous checkpoint has returned its space, so that none is returned twice."""
+    """Raise `ChangeError` unless this node can make a checkpoint at `height`.
+
+    The height must not precede the approval of the previous checkpoint, or the same space would be refunded twice.
+    """
     proofs = epoch_proofs(store, store.state.epoch.number, store.base.epoch)
     lowest = max((proof.commit.record.height for proof in proofs if proof.checkpoint), default=1)
     is_current = checkpoints.next_checkpoint(store) is None and lowest > store.base.height

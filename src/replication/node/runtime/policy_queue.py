@@ -167,9 +167,10 @@ class PolicyQueue(Generic[Key]):
         return sum(policy.cpu_seconds for policy in self._policies)
 
     def ask(self, key: Key, policy_input: PolicyInput, account: str = "", *, proposer: str = "") -> None:
-        """Queue an input for evaluation, and charge its time to an account of its proposer.
+        """Queue an input for evaluation.
 
-        `proposer` replaces the proposer that the input names.
+        For fair scheduling, the evaluation time is charged to the proposer and to `account`, such as an enforcement
+        point and one of its agents. `proposer` defaults to the proposer that the input names.
         """
         self._add(_Owner(proposer or policy_input.proposer, account), key, policy_input)
         self._wake()

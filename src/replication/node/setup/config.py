@@ -48,7 +48,7 @@ LOG_FORMATS: Final = ("text", "json")
 _APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy]. Most other edits need a restart."
 
 _OWN_KEYS: Final = ("id", "listen", "join_existing", "settings_file")
-"""The keys that only config.toml may have. The others are tables, and `memory_mib`, which counts as one."""
+"""The keys that only config.toml may have. All other keys can also be in the settings file."""
 
 
 def _require_name(key: str, value: str) -> None:

@@ -14,13 +14,16 @@ from replication.node.setup.config import NodeConfig
 from replication.storage.volume import MIB
 
 NODE_MIB: Final = 144
-"""The node at rest, which takes half of this, and its replicated state, protocol messages and caches of fixed size."""
+"""The fixed memory for the node's own process.
+
+An idle node takes half. The rest is for the replicated state, protocol messages and caches of fixed size.
+"""
 
 WORKER_MIB: Final = 56
-"""One policy process at rest."""
+"""The memory of one idle policy process."""
 
 MIN_COPY_MIB: Final = 64
-"""The shared memory for each process that holds transcripts. A quarter of it is that process's copy of them."""
+"""The minimum memory for caches and queues, per process that holds transcripts. The transcripts take a quarter."""
 
 RECORD_BYTES: Final = 2048
 """The memory for one remembered denial, counted call or finished proposal."""

@@ -165,7 +165,10 @@ class CertificateReloader:
         self.lifetime_ms = round(lifetime(files.certificate).total_seconds() * 1000)
 
     def _read(self) -> TlsFiles:
-        """Read the TLS files. An unchanged certificate may have expired, which must not hold back a revocation."""
+        """Read the TLS files, and reject an expired certificate only if it is new.
+
+        Otherwise the expiry of the current certificate would keep the node from loading a new revocation list.
+        """
         checked = self._checked
         files = read_tls_files(checked.node_dir, checked.genesis, checked.config.id, allow_expired=True)
         if files.certificate != self.files.certificate:

@@ -11,7 +11,7 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 | Policy time | Fair queuing (`policy_queue`) | Fair queuing |
 | The policy's CPU time | `PolicyBudget`: errors | `PolicyBudget`: errors |
 | Transcripts | The largest account loses some (`schema.transcript_cache`) | It loses its oldest |
-| Remembered denials | The largest accounts forget (`core.denials`) | The agent that filled it gets errors |
+| Remembered denials | The largest accounts forget (`core.denials`) | It forgets some denials |
 | Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
 
 The setting `memory_mib` also limits the totals of all enforcement points. The largest one gives way first.
@@ -72,7 +72,10 @@ FREE_POLICY_SECONDS: Final = 0.003
 """The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
 
 FREE_NEIGHBOR_MULTIPLE: Final = 2
-"""The multiple of a neighbor's CPU time per evaluation that is free. Fair queuing is enough for similar costs."""
+"""An evaluation is not charged up to this multiple of the CPU time of the cheapest neighbor's evaluation.
+
+Fair queuing is enough for evaluations of similar cost. `CONTENTION_SECONDS` defines a neighbor.
+"""
 
 FREE_POLICY_FRACTION: Final = 0.05
 """The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
@@ -93,7 +96,10 @@ ENFORCER_POLICY_SHARES: Final = 4
 """An enforcement point's budget of policy CPU time, as a multiple of an account's budget."""
 
 CONTENTION_SECONDS: Final = 5
-"""How long an account or an enforcement point counts as a neighbor of the others after its last evaluation."""
+"""How long an account or an enforcement point counts as active after its last evaluation.
+
+The *neighbors* of an account are the other active accounts. The same applies to enforcement points.
+"""
 
 RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""
@@ -204,7 +210,11 @@ class RequestPool(Generic[Key]):
 
     @property
     def unanswered_limit(self) -> int:
-        """The size of an enforcement point's unanswered requests above which its streams are not read."""
+        """The limit in bytes on one enforcement point's unanswered requests.
+
+        Above the limit, the node stops reading that enforcement point's streams. While all unanswered requests together
+        exceed twice `max_bytes`, the limit is at most an equal share of `max_bytes`.
+        """
         is_full = self.unanswered_bytes > 2 * self.max_bytes
         return min(MAX_UNANSWERED_BYTES, self.max_bytes // len(self.quotas)) if is_full else MAX_UNANSWERED_BYTES
 
@@ -224,7 +234,7 @@ class _SharedBudget:
         self.limiter = RateLimiter(1000 * share, burst_ms, max_charge_seconds * workers / share)
         self._max_charge_seconds = max_charge_seconds
         self._cheapest: list[_Use] = []
-        """The two cheapest recent names, cheapest first. For any name, at least one of them is a neighbor."""
+        """The two cheapest recent uses, cheapest first. Two are kept because a name is not its own neighbor."""
 
     def charge(self, name: str, cpu_seconds: float, seconds: float, now: float) -> None:
         neighbors = self._neighbors(name, now - seconds)
@@ -287,7 +297,8 @@ class PolicyBudget:
     def charge(self, enforcer: str, account: str, cpu_seconds: float, seconds: float, now: float) -> None:
         """Record an evaluation that occupied a policy process for `seconds`, and charge for its excess CPU time."""
         name = f"{enforcer}/{account}"
-        # An account in debt keeps running between a neighbor's requests, which must not indebt its enforcement point.
+        # An account in debt is still served while it has no active neighbor. Do not charge that time to its enforcement
+        # point, whose other accounts would then be refused too.
         if not self._accounts.limiter.is_exhausted(name, now):
             self._enforcers.charge(enforcer, cpu_seconds, seconds, now)
         self._accounts.charge(name, cpu_seconds, seconds, now)
@@ -297,7 +308,11 @@ class PolicyBudget:
         self._kills.reserve(f"{enforcer}/{account}", now, 1000 * min(cpu_seconds, self._max_charge_seconds))
 
     def must_yield(self, enforcer: str, account: str, now: float) -> bool:
-        """Return whether an account is in debt for kills, or it or its enforcement point is in debt to a neighbor."""
+        """Return whether an account's requests must be refused because a CPU budget is used up.
+
+        The budget for killed policy processes always applies. The other budgets, of the account and of its enforcement
+        point, apply only while a neighbor is active.
+        """
         name = f"{enforcer}/{account}"
         is_in_debt = self._kills.is_exhausted(name, now) or self._accounts.must_yield(name, now)
         return is_in_debt or self._enforcers.must_yield(enforcer, now)

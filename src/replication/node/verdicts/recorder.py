@@ -162,7 +162,7 @@ class Recorder:
         size = len(request.line) + REQUEST_OVERHEAD_BYTES + (0 if transcript is None else transcript.size)
         charge = Counter[tuple[str, ...]]({(request.enforcer,): size, (request.enforcer, request.account): size})
         limits = zip(charge, (MAX_ENFORCER_BACKLOG_BYTES, MAX_ACCOUNT_BACKLOG_BYTES), strict=True)
-        # An enforcement point takes no more than remains free, so it always leaves room for another.
+        # Refuse an enforcement point that already uses as much memory as is still free, to leave room for others.
         is_full = self._requests[request.enforcer] >= self._memory_bytes // 2 - self._requests.total()
         if is_full or any(self._backlog[owner] + size > limit for owner, limit in limits):
             self._fail(request, "calls arrive faster than the disk can store them")

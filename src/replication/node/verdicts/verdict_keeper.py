@@ -57,7 +57,7 @@ RETRY_SECONDS: Final = 5.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
 
 MAX_REFILLS: Final = 5
-"""The number of further searches, of `MAX_PAGE_SIZE` verdicts each, that replace the reviewed calls a page omits."""
+"""The maximum number of extra searches that fill up a page after reviewed calls have been filtered out of it."""
 
 _log = logging.getLogger(__name__)
 
@@ -159,7 +159,10 @@ class VerdictKeeper:
         return 0 if since_ms is None else max(host_time_ms() - since_ms, 0)
 
     def roots_left_ms(self) -> int | None:
-        """Return how long the voter's reserve lasts under constant use, or None while its share pays for the roots."""
+        """Return the time until the voter's reserve for verdict roots runs out if verdicts keep arriving.
+
+        The result is None while the roots still fit into the voter's share of the audit log.
+        """
         state = self._driver.core.application.state
         voter = self._driver.core.voter
         if not root_interval_ms(state, voter):
