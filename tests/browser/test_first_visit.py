@@ -42,8 +42,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
         assert output.count("Result: Paid") == 2
 
         page.get_by_role("navigation").get_by_role("link", name="Activity").first.click()
-        main.locator("summary", has_text="Birch Paper").click()
-        main.get_by_role("link", name="Conversation timeline").click()
+        main.get_by_role("link", name="conversation invoice-15").click()
         expect(page.get_by_role("heading", level=1)).to_contain_text("invoice-15")
         expect(main).to_contain_text("DE00-1002-4471")
         expect(main).not_to_contain_text("Harbor Coffee")

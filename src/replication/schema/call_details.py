@@ -87,7 +87,7 @@ def _fit(raw: Raw, room: int) -> Any:
 
 def _share(members: list[Raw], spare: int) -> list[Any]:
     """Fit each member into `MIN_SHARE_BYTES` and an equal part of the `spare` bytes that smaller members leave."""
-    fitted = {}
+    fitted: dict[int, Any] = {}
     for index, member in sorted(enumerate(members), key=lambda item: len(item[1])):
         extra = min(max(len(member) - MIN_SHARE_BYTES, 0), spare // (len(members) - len(fitted)))
         fitted[index] = _fit(member, MIN_SHARE_BYTES + extra)
