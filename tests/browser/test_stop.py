@@ -15,7 +15,7 @@ from tests.browser.office import LEAKED_KEY, Conversation, Office
     [("halt-1", "/?call={call}"), ("halt-2", "/proposals/{call}"), ("halt-3", "/agents?name={agent}")],
 )
 def test_stop_takes_two_clicks(page: Page, dev: Office, agent: str, path: str) -> None:
-    page.goto(dev.url + path.format(call=dev.request_transfer(agent), agent=agent))
+    page.goto(dev.url + path.format(call=dev.request_transfer(agent + "/invented" * ("call" in path)), agent=agent))
     page.get_by_role("button", name="Stop agent", exact=True).click()
     page.get_by_role("button", name="Yes, stop agent").click()
     expect(page.locator(".standing")).to_contain_text("Quarantined")

@@ -62,6 +62,8 @@ def shell_script(page: Path) -> str:
                     lines.append(f"{command} > sample.log 2>&1 & printed 'Waiting for you' sample.log")
                 elif line.startswith("acp dev"):
                     lines.append(f"stop_dev; {command} > dev.log 2>&1 & dev=$!; printed 'link works once' dev.log")
+                    if "`export ACP_DIR=...`" in page.read_text(encoding="utf-8"):  # The reader copies that line.
+                        lines[-1] += ' && eval "$(grep -o "export ACP_DIR=.*" dev.log)"'
                 else:
                     lines.append(line)
                 lines.append(f"expect 0 {shlex.quote(line)}")

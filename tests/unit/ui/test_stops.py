@@ -88,6 +88,13 @@ def test_opposed_stop_is_replaced_and_still_gets_the_vote(builder: LedgerBuilder
     assert stops_to_approve(listed(builder), listed(builder)[1]) == listed(builder)
 
 
+def test_older_quarantine_with_more_approvals_gets_the_vote_too(builder: LedgerBuilder) -> None:
+    builder.block(*builder.votes(open_stop(builder, request_id="older"), "m1"))
+    open_stop(builder, by="m2")
+    builder.block(*builder.votes(open_stop(builder, by="m3", request_id="newer"), "m1 m3"))
+    assert stops_to_approve(listed(builder), listed(builder)[1]) == listed(builder)[:2]
+
+
 def test_close_of_a_stop_is_refused_by_ledger_and_verifier(builder: LedgerBuilder) -> None:
     stop = open_stop(builder)
     [[outcome]] = builder.block(builder.close(stop)).outcomes.values()

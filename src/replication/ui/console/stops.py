@@ -18,6 +18,7 @@ from replication.activity.seen import SeenReader
 from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
 from replication.errors import ReplicationError
+from replication.schema.permits import account_of
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
@@ -35,7 +36,7 @@ class StopState:
 
     Attributes:
         hold: The quarantine or terminate that is in force on the agent or on a parent, or None.
-        proposal: The open stop that is closest to approval, or else another open quarantine, or None.
+        proposal: The open quarantine that is closest to approval, or None.
         needed: The least number of further approvals for that proposal, or None if it can no longer be approved.
         may_press: Whether the user can still propose or approve a stop.
         vote_counts: Whether a voting rule or a voter's policy counts the user's vote.
@@ -51,14 +52,18 @@ class StopState:
     attacks_left: int | None = None
 
 
-async def load_stop(console: Console, user: ConsoleUser, agent: str) -> StopState:
-    """Read an agent's holds and counted attacks. If the nodes do not respond, the agent is not shown as stopped."""
+async def load_stop(console: Console, user: ConsoleUser, call: ProposalInfo) -> StopState:
+    """Read the holds and the counted attacks of a call's agent. Without a response, it is not shown as stopped.
+
+    The button stops the agent's fixed name, because the agent could evade a hold on a name that it has chosen.
+    """
+    agent = account_of(call.target, call.fixed_parts)
     holds: Sequence[HoldInfo] = ()
     attacks_left = None
     with suppress(ReplicationError, TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
             holds = (await console.ask(ListHoldsRequest(agent))).items
-            if seen := (await SeenReader(console.client).find([agent])).get(agent):
+            if seen := (await SeenReader(console.client).find([call.target])).get(call.target):
                 attacks_left = seen.attacks_left
     return stop_state(console.cache, user, agent, holds, attacks_left)
 
@@ -69,11 +74,11 @@ def stop_state(
     """Combine the holds on an agent and on its parents with the open proposals."""
     hold = blocking_hold(holds)
     quarantines = [item for item in cache.open if (item.action, item.target) == (QUARANTINE, agent)]
-    proposal = max(quarantines, key=lambda item: (item.is_stop, _progress(item)), default=None)
+    proposal = max(quarantines, key=lambda item: (_progress(item), item.is_stop), default=None)
     needed = None
     if proposal is not None:
         needed = approvals_needed(proposal, cache.approver_policies, cache.approvers, cache.max_faulty)
-    has_joined = proposal is not None and proposal.is_stop and needed is not None and _has_approved(user, proposal)
+    has_joined = any(item.is_stop and not _is_opposed(item) and _has_approved(user, item) for item in quarantines)
     counts = bool(user.voters)
     if user.approver:
         counts = group_counts(QUARANTINE, user.approver, cache.rules, cache.approver_policies)
@@ -106,9 +111,14 @@ def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms:
 
 
 def stops_to_approve(proposals: Sequence[ProposalInfo], joined: ProposalInfo) -> list[ProposalInfo]:
-    """Return the joined stop, preceded by an open stop that has more approvals, so that those are not wasted."""
-    closest = max((joined, *(item for item in proposals if item.is_stop)), key=_progress)
-    return [joined] if closest.id == joined.id else [closest, joined]
+    """Return the joined stop, preceded by the stop and the older quarantine that have the most approvals.
+
+    Those approvals are then not wasted. The release of the joined stop also ends an older quarantine.
+    """
+    stops = [item for item in proposals if item.is_stop]
+    older = [item for item in proposals if item.action == QUARANTINE and _number(item) < _number(joined)]
+    closest = (max([joined, *others], key=_progress) for others in (older, stops))
+    return list({item.id: item for item in (*closest, joined)}.values())
 
 
 def _number(proposal: ProposalInfo) -> int:

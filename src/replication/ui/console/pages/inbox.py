@@ -77,7 +77,7 @@ async def _page(
         is_opened=bool(opened),
         ballots=[ballot_for(console, user, call) for call in shown],
         reviews=await _reviews(console, shown) if are_identical(shown) else [],
-        stop=await load_stop(console, user, shown[0].target) if len(shown) == 1 else None,
+        stop=await load_stop(console, user, shown[0]) if len(shown) == 1 else None,
         identical=identical_to(shown[0], page.calls) if len(shown) == 1 else [],
         following=_following(page, shown),
         results=results,

@@ -66,7 +66,7 @@ async def _page(console: Console, request: Request) -> Response:
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
-        stop=await load_stop(console, user, proposal.target) if proposal.action == PERMIT else None,
+        stop=await load_stop(console, user, proposal) if proposal.action == PERMIT else None,
         steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
     )
 

@@ -60,7 +60,7 @@ async def _choose(console: Console, agent: str, new_id: str = "") -> list[Propos
         return []
     pending = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
     cached = (item for item in console.cache.open if item.target == agent)
-    known = {item.id: item for item in cached if item.id in pending or not item.is_stop}
+    known = {item.id: item for item in cached if item.id in pending or item.action != QUARANTINE}
     for proposal_id in filter(None, {*pending[-MAX_READS:], new_id}):
         known[proposal_id] = await console.find_proposal(proposal_id)
     proposals = [item for item in known.values() if not item.decided]
