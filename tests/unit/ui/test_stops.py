@@ -38,7 +38,7 @@ def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
 
 
 def open_stop(builder: LedgerBuilder, action: str = "quarantine", **changes: Any) -> Proposal:
-    fields = {"request_id": f"{STOP_PREFIX}{builder.height}", "window_ms": HOUR_MS}
+    fields: dict[str, Any] = {"request_id": f"{STOP_PREFIX}{builder.height}", "window_ms": HOUR_MS}
     proposal = builder.proposal(action, "agent-7", **fields | changes)
     if "evidence" not in changes:
         proposal = replace(proposal, evidence=NO_EVIDENCE)
