@@ -73,9 +73,16 @@ def device_form(calls: list[ProposalInfo], value: Any, reason: str = "") -> dict
     return {"signed": encode({"record": record, "signatures": signatures}).decode(), "vote": "reject"}
 
 
+class UnusedConsole:
+    """A console that fails the test at any attempt to vote."""
+
+    def __getattr__(self, name: str) -> object:
+        raise AssertionError("the form was accepted")
+
+
 def refusal(calls: list[ProposalInfo], form: dict[str, str]) -> int:
-    """Return the status with which a form is refused. There is no console, so any attempt to vote fails the test."""
-    console: Any = None
+    """Return the status with which a form is refused."""
+    console: Any = UnusedConsole()
     anna: Any = SimpleNamespace(name="anna")
     user = replace(OPERATOR, approver=anna, key=PHONE.claim.key) if "signed" in form else OPERATOR
     with pytest.raises(HTTPException) as raised:
