@@ -234,16 +234,33 @@ def _require_matching_evidence(command: Command) -> None:
     for proposal in batch.proposals:
         evidence = proposal.evidence
         disclosure = command.disclosures[evidence] if isinstance(evidence, SaltedDigest) else None
-        if disclosure is not None and not has_signed_excerpts(proposal, disclosure):
-            raise CommandError("the evidence has too many excerpts, or an excerpt that no verdict signs")
-        if proposal.grant is not None and not (disclosure and value_in(bytes(disclosure.evidence))):
-            raise CommandError(f"the evidence of a grant must have only a value, which is {VALUE_FORM}")
-        if not _is_call(proposal):
-            continue
-        if disclosure is None or not is_bound_to_evidence(proposal, disclosure, batch.record.cluster):
-            raise CommandError("a pending call is not the permit request that its verdicts name")
-        if not has_majority_excerpt(proposal, disclosure):
-            raise CommandError("the evidence lacks the excerpt that most verdicts of the call sign")
+        _require_evidence_of(proposal, disclosure, batch.record.cluster)
+
+
+def _require_evidence_of(proposal: Proposal, disclosure: Disclosure | None, cluster: str) -> None:
+    if disclosure is not None and not has_signed_excerpts(proposal, disclosure):
+        raise CommandError("the evidence has too many excerpts, or an excerpt that no verdict signs")
+    if proposal.grant is not None and not (disclosure and value_in(bytes(disclosure.evidence))):
+        raise CommandError(f"the evidence of a grant must have only a value, which is {VALUE_FORM}")
+    if not _is_call(proposal):
+        return
+    if disclosure is None or not is_bound_to_evidence(proposal, disclosure, cluster):
+        raise CommandError("a pending call is not the permit request that its verdicts name")
+    if not has_majority_excerpt(proposal, disclosure):
+        raise CommandError("the evidence lacks the excerpt that most verdicts of the call sign")
+
+
+def draft_error(proposal: Proposal, disclosure: Disclosure, epoch: Epoch, cluster: str) -> str:
+    """Return why admission would reject any batch that contains a proposal, or "" if it would not.
+
+    A proposer must ask before it batches a client's call, because the calls of other clients would fail with it.
+    """
+    try:
+        require_valid_proposal(decode(proposal.line, Proposal), proposal.proposer)
+        _require_evidence_of(proposal, _read_disclosure(disclosure.salted, disclosure.line), cluster)
+    except (CommandError, MalformedError) as error:
+        return str(error)
+    return call_error(proposal, epoch, cluster)
 
 
 def _read_disclosure(salted: SaltedDigest, line: bytes) -> Disclosure:

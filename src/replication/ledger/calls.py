@@ -130,8 +130,11 @@ def has_majority_excerpt(proposal: Proposal, disclosure: Disclosure) -> bool:
 
     Correct voters are the majority of every quorum. If they agree, a faulty proposer therefore cannot hide their
     explanation. A correct proposer always has the excerpt, because one of its signers is correct and has sent it.
+    A call that is already withdrawn needs no excerpt, because no approver decides it.
     """
-    verdicts = [] if proposal.call is None else list(proposal.call.verdicts.values())
+    if proposal.call is None or proposal.call.withdrawal_key:
+        return True
+    verdicts = proposal.call.verdicts.values()
     signers = Counter(verdict.excerpt for verdict in verdicts if verdict.excerpt and verdict.value == "review")
     required = {digest for digest, count in signers.items() if 2 * count > len(verdicts)}
     return required <= {excerpt.digest for excerpt in disclosure.excerpts}

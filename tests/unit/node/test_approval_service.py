@@ -9,16 +9,19 @@ from typing import Any, cast
 
 import pytest
 from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.findings import explanation
 from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
-from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest
+from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.ledger import quotas
 from replication.ledger.results import Outcome
 from replication.node.rpc import approval_service
 from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalService
 from replication.node.runtime.driver import NoQuorumError
-from replication.schema.permits import Permit
+from replication.permits.collector import VerdictCollector
+from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.records import Disclosure, Proposal, Vote
 from replication.schema.voting_rules import ClusterRules
 
@@ -64,6 +67,10 @@ class LedgerDriver:
     async def request(self, permit: Permit, wait_ms: int = 0) -> ApprovalStatus:
         caller: Any = SimpleNamespace(identity=SimpleNamespace(name="gateway"))
         return await self._service.request_approval(RequestApprovalRequest(encode(permit), wait_ms), caller)
+
+    async def withdraw(self, permit: Permit, key: str) -> ApprovalStatus:
+        caller: Any = SimpleNamespace(identity=SimpleNamespace(name="gateway"))
+        return await self._service.withdraw_approval(WithdrawApprovalRequest(encode(permit), key), caller)
 
     async def decide(self, **votes: str) -> None:
         """Commit votes on the next proposal for which the service waits."""
@@ -147,3 +154,18 @@ def test_call_that_the_node_has_just_rejected_is_not_reported_as_pending() -> No
         return status.decision
 
     assert asyncio.run(submit()) is Decision.REJECTED
+
+
+def test_call_without_its_excerpt_enters_no_batch_but_can_be_withdrawn() -> None:
+    driver = LedgerDriver(ClusterRules())
+    request = driver.builder.request(key="secret")
+    excerpt = excerpt_of(request, explanation("Pay."))
+    verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt)
+    collector = VerdictCollector(request, driver.builder.epoch)
+    for voter in driver.builder.epoch.ids:
+        collector.add(voter, SignedVerdicts.by(driver.builder.keys[voter], request.cluster, (verdict,), (excerpt,)), 0)
+    permit = replace(collector.permit(), excerpts=())
+    assert asyncio.run(driver.request(permit)).decision is Decision.NO_QUORUM
+    assert not driver.builder.disclosures
+    withdrawn = asyncio.run(driver.withdraw(permit, "secret"))
+    assert (withdrawn.proposal_id, withdrawn.decision) == ("prop-0001", Decision.NO_QUORUM)

@@ -20,7 +20,8 @@ from msgspec.structs import replace
 from replication._util.codec import decode
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision, VoteValue
-from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, find_call, proposal_for, quota_keys, used_slots
+from replication.ledger.admission import draft_error
+from replication.ledger.calls import MAX_CALLS_PER_BATCH, find_call, proposal_for, quota_keys, used_slots
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
@@ -219,7 +220,7 @@ class ApprovalService:
         state = self._next_state()
         salt = secrets.token_hex(16)
         proposal, disclosure = proposal_for(permit, state.epoch, self._core.voter, state.time_ms, salt, key)
-        if error := call_error(proposal, state.epoch, self._core.genesis.cluster):
+        if error := draft_error(proposal, disclosure, state.epoch, self._core.genesis.cluster):
             return self._ended(error)
         if (outcome := check_proposal(state, proposal).outcome) is not None:
             is_full = outcome.reason == Reason.AUDIT_LOG_QUOTA_EXCEEDED and _needs_archive(state, proposal)
