@@ -16,7 +16,7 @@ from msgspec import structs
 
 from replication._util.codec import decode, digest_of
 from replication._util.limits import parse_proposal_id
-from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
@@ -40,7 +40,6 @@ from replication.schema.epochs import (
     Join,
     apply_change,
 )
-from replication.schema.grants import GRANT
 from replication.schema.records import (
     AddDevice,
     Approval,
@@ -290,7 +289,7 @@ def _count(counts: dict[Any, int], keys: Iterable[object], delta: int) -> None:
 def _lock_target(state: State, item: OpenProposal) -> None:
     proposal = item.proposal
     key = quotas.lock_key(proposal)
-    if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action not in (PERMIT, GRANT):
+    if state.epoch.rules.approval.lock_targets and quotas.uses_lock(proposal):
         state.locks[key] = (*state.locks.get(key, ()), item.id)
 
 

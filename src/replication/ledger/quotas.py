@@ -98,6 +98,14 @@ def payer(proposal: Proposal) -> Payer:
     return path(voter, Part.HOLDS, AUTOMATIC, account_of(proposal.target, 1))
 
 
+def uses_lock(proposal: Proposal) -> bool:
+    """Return whether a proposal takes and respects a lock on its target, if the voting rules lock targets.
+
+    Nobody can close a stop, so its lock would keep the requester from proposing to terminate the agent.
+    """
+    return bool(proposal.target) and proposal.call is None and proposal.grant is None and not proposal.is_stop
+
+
 def lock_key(proposal: Proposal) -> tuple[str, str, str]:
     """Return the key of a proposal's lock on its target.
 

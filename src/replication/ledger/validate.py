@@ -233,7 +233,7 @@ def _check_capacity(state: State, proposal: Proposal, payer: Payer) -> CheckResu
         )
         return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
     # §17.3: locks are per client. Otherwise, one party could shield an agent by keeping a proposal about it open.
-    if proposal.grant is None and (lock_holders := state.locks.get(quotas.lock_key(proposal))):
+    if quotas.uses_lock(proposal) and (lock_holders := state.locks.get(quotas.lock_key(proposal))):
         message = (
             f"voter {proposal.proposer} already has the open proposal {lock_holders[0]} on this target. Close it, or "
             "wait until it is decided"

@@ -19,6 +19,7 @@ from replication.api.messages import (
     UnmetCondition,
     VoteValue,
 )
+from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import quotas
 from replication.node.rpc.responses import open_proposals
@@ -164,3 +165,12 @@ def test_approvals_needed_counts_operators_and_approvers(
     stop = replace(stop, approvals=approvals, missing=(*stop.missing, *groups))
     policies = dict.fromkeys(followers.split(), ApproverPolicyInfo(FollowedGroup("oncall", 2, 1)))
     assert approvals_needed(stop, policies, approvers, 1) == expected
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_stop_with_locked_targets_neither_takes_nor_needs_a_lock() -> None:
+    builder = LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(lock_targets=True)))
+    for action in ("quarantine", "terminate", "quarantine", "escalate"):
+        open_stop(builder, action)
+    assert [item.action for item in listed(builder)] == ["quarantine", "terminate", "quarantine"]
+    verify_export(builder.export(), builder.genesis)
