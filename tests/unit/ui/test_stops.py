@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
+from starlette.exceptions import HTTPException
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
 from replication.api.messages import (
@@ -22,9 +25,11 @@ from replication.api.messages import (
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import quotas
+from replication.node.rpc import responses
 from replication.node.rpc.responses import open_proposals
 from replication.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.console.pages.stop import _choose
 from replication.ui.console.stops import blocking_hold, stop_to_join, stops_to_approve
 from replication.ui.text.status import approvals_needed
 from replication.verify import verify_export
@@ -174,3 +179,15 @@ def test_stop_with_locked_targets_neither_takes_nor_needs_a_lock() -> None:
         open_stop(builder, action)
     assert [item.action for item in listed(builder)] == ["quarantine", "terminate", "quarantine"]
     verify_export(builder.export(), builder.genesis)
+
+
+def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(builder: LedgerBuilder) -> None:
+    builder.block(*builder.votes(open_stop(builder, "escalate"), "m1 m2 m3 m4"))
+    [row] = builder.store.rows(0, 1)
+    console = AsyncMock(cache=Mock(open=[], rules=builder.epoch.rules))
+    console.find_proposal.return_value = responses.proposal(builder.store, row)
+    running, stopped = Mock(items=[]), Mock(items=[HoldInfo("prop-0002", "quarantine", "agent-7", False)])
+    console.ask.side_effect = [running, running, running, stopped]
+    with pytest.raises(HTTPException):
+        asyncio.run(_choose(console, "agent-7", "prop-0001"))
+    assert asyncio.run(_choose(console, "agent-7", "prop-0001")) == []

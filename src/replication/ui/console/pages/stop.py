@@ -67,11 +67,12 @@ async def _choose(console: Console, agent: str, new_id: str = "") -> list[Propos
     joined = stop_to_join(proposals, console.cache.rules, time.time_ns() // 1_000_000) or known.get(new_id)
     if joined is None:
         return None
-    if joined.target == agent and joined.approved:
+    if joined.target == agent and joined.is_stop and not joined.decided:
+        return stops_to_approve(proposals, joined)
+    # A faulty node can return the ID of any approved proposal, so only a hold shows that the agent is stopped.
+    if blocking_hold((await console.ask(ListHoldsRequest(agent))).items):
         return []
-    if joined.target != agent or not joined.is_stop:
-        raise HTTPException(409, f"The agent is still running. The voters did not approve {joined.id}.")
-    return stops_to_approve(proposals, joined)
+    raise HTTPException(409, f"The agent is still running, because {joined.id} did not stop it. Try again.")
 
 
 async def _propose(console: Console, user: ConsoleUser, agent: str) -> str:
