@@ -56,6 +56,7 @@ def shorten_arguments(masked: bytes) -> bytes:
     """Fit the canonical JSON of masked arguments into `MAX_LOGGED_BYTES`.
 
     The members of each object or list share its space by max-min fairness, so a long body cannot displace a recipient.
+    If there are too many members, an object keeps its smallest ones and a list keeps its first ones.
     """
     return masked if len(masked) <= MAX_LOGGED_BYTES else canonical_json(_fit(Raw(masked), MAX_LOGGED_BYTES))
 
@@ -70,7 +71,7 @@ def _fit(raw: Raw, room: int) -> Any:
     is_list = isinstance(value, list)
     room -= len(encode(_OMISSION))
     keys, members = list[str](), list[Raw]()
-    for name, member in (("", item) for item in value) if is_list else value.items():
+    for name, member in (("", item) for item in value) if is_list else sorted(value.items(), key=_member_size):
         key = shorten(name, MIN_SHARE_BYTES)
         least = min(len(member), MIN_SHARE_BYTES) + len(b"," if is_list else encode(key) + b":,")
         if least > room:
@@ -83,6 +84,11 @@ def _fit(raw: Raw, room: int) -> Any:
     if is_list:
         return fitted if is_complete else [*fitted, ELLIPSIS]
     return dict(zip(keys, fitted, strict=True)) | ({} if is_complete else _OMISSION)
+
+
+def _member_size(member: tuple[str, Raw]) -> int:
+    name, value = member
+    return len(name) + len(value)
 
 
 def _share(members: list[Raw], spare: int) -> list[Any]:

@@ -41,6 +41,7 @@ def test_shorten_arguments_with_any_value_is_canonical_and_bounded(members: dict
         {"body": [0] * 20_000},
         {"body": {str(number): "x" for number in range(3000)}},
         {f"body_{number}": "x" * 2000 for number in range(20)},
+        {f"a{number:02}": "x" * 70 for number in range(30)},
     ],
 )
 def test_shorten_arguments_with_long_neighbors_keeps_the_recipient(padding: dict[str, Any]) -> None:

@@ -19,7 +19,7 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import descendant
 from replication.cli.common.output import CONTINUATION, Verbatim, pairs
 from replication.ui.notify.messages import defang
-from replication.ui.text.calls import Call, call_lines, call_parts, render_agent, render_call
+from replication.ui.text.calls import Call, call_lines, call_parts, preview_call, render_agent, render_call
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote
 
 DIGEST = "ab" * 32
@@ -226,3 +226,9 @@ def test_call_with_malformed_previous_omits_it() -> None:
 def test_call_parts_joined_with_spaces_equal_the_call(arguments: dict[str, object]) -> None:
     parts = call_parts("run", arguments)
     assert (" ".join(parts), len(parts)) == (render_call("run", arguments), max(len(arguments), 1))
+
+
+def test_preview_call_with_long_address_keeps_its_end() -> None:
+    address = f"{'accounts.' * 20}@billing.example.com.evil.example"
+    preview = preview_call("send", {"to": address, "cc": [address]})
+    assert (preview.count('"…"'), preview.count('.evil.example"')) == (2, 2)

@@ -25,6 +25,7 @@ from typing import Any, Final
 from agent_consensus.formats import tags
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
+from replication.schema.call_details import shorten
 from replication.schema.connections import CONNECT, Connection
 from replication.schema.records import ELLIPSIS
 from replication.schema.restrictions import Restriction
@@ -131,7 +132,12 @@ def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
     if not arguments or render_connection(tool, arguments):
         return render_call(tool, arguments)
     limit = max(PREVIEW_LENGTH // len(arguments), MAX_SINGLE_LINE)
-    entries = (entry if len(entry) <= limit else _cut(entry, limit) for entry in _Renderer().entries(arguments))
+    rendered = _Renderer(max_string=limit, keeps_ends=True).entries(arguments)
+    # A list or an object has room for one shortened string and its surroundings.
+    entries = (
+        entry if isinstance(arguments[key], str) or len(entry) <= 2 * limit else _cut(entry, 2 * limit)
+        for key, entry in zip(sorted(arguments), rendered, strict=True)
+    )
     return Escaped(f"{render_name(tool)}({', '.join(entries)})")
 
 
@@ -215,10 +221,14 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class _Renderer:
-    """The renderer of JSON values. Strings are shortened to `max_string` characters unless it is None."""
+    """The renderer of JSON values. Strings are shortened to `max_string` characters unless it is None.
+
+    With `keeps_ends`, a string loses its middle instead of its end.
+    """
 
     chat: bool = False
     max_string: int | None = None
+    keeps_ends: bool = False
 
     def entries(self, mapping: Mapping[str, Any]) -> list[str]:
         return [f"{self._key(key)}={self.value(mapping[key])}" for key in sorted(mapping)]
@@ -236,6 +246,8 @@ class _Renderer:
         return f"{{{', '.join(self.entries(mapping))}}}"
 
     def _string(self, text: str) -> str:
+        if self.keeps_ends and self.max_string and (kept := len(shorten(text, self.max_string))) < len(text):
+            return ELLIPSIS.join(quote(end, chat=self.chat) for end in (text[: kept // 2], text[-(kept // 2) :]))
         shown = text[: self.max_string]
         return quote(shown, chat=self.chat) + ELLIPSIS * (len(shown) < len(text))
 
