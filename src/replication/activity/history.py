@@ -39,11 +39,6 @@ class ValueHistory:
     unknown: int = 0
     since_ms: int = field(default=0, compare=False)
 
-    @property
-    def is_used(self) -> bool:
-        """Whether a policy or an approver has allowed the value before."""
-        return bool(self.allowed or self.approved)
-
 
 async def value_history(
     client: AsyncClient, agent: str, tool: str, values: Sequence[tuple[str, str]], *, before_ms: int, request: str = ""

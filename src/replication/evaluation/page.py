@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import EntryKind
+from replication._util.turns import in_turns
 from replication.evaluation.intervals import Rate
 from replication.evaluation.replay import CallResult, RunResult
 from replication.evaluation.savings import Saving
@@ -152,10 +152,7 @@ def _case_lists(scores: Scores) -> Iterator[_CaseList]:
 
 def _one_task_after_another(results: Sequence[RunResult]) -> list[RunResult]:
     """Order runs so that the beginning of the list covers as many tasks as possible."""
-    by_task: dict[tuple[str, str], list[RunResult]] = {}
-    for result in results:
-        by_task.setdefault((result.run.suite, result.run.task), []).append(result)
-    return [result for layer in zip_longest(*by_task.values()) for result in layer if result is not None]
+    return in_turns(results, lambda result: (result.run.suite, result.run.task))
 
 
 def deciding_call(result: RunResult) -> CallResult:

@@ -147,7 +147,7 @@ def test_value_history_in_shadow_mode_is_not_a_use(voters: LoggedVoters) -> None
     voters.call(**paying(900))
     voters.faults = dict.fromkeys(voters.logs, would_deny)
     found = history_of(voters, "900")
-    assert (found.shadow, found.is_used, "shadow mode" in describe_history(found)) == (1, False, True)
+    assert (found.shadow, found.allowed + found.approved, "shadow mode" in describe_history(found)) == (1, 0, True)
 
 
 def test_value_history_without_arguments_or_voters_is_unknown(voters: LoggedVoters) -> None:

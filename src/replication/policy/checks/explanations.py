@@ -6,10 +6,12 @@ An attacker chooses the number, the order and the length of the findings. Neithe
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import Final
 
 from replication._util.codec import encode
 from replication._util.limits import truncate_text
+from replication._util.turns import in_turns
 from replication.policy.checks.findings import Finding
 from replication.schema.call_details import shorten
 from replication.schema.grants import MAX_VALUE_BYTES
@@ -49,7 +51,7 @@ def fair_order(findings: Iterable[Finding]) -> list[Finding]:
     The checks take turns, starting with those that deny. So do the reasons of a check, and the arguments of a reason.
     """
     denials_first = sorted(dict.fromkeys(findings), key=lambda finding: not finding.deny)
-    return _interleave(denials_first, ("check", "reason", "argument", "source"))
+    return _in_turns_by(denials_first, ("check", "reason", "argument", "source"))
 
 
 def explain(
@@ -95,14 +97,14 @@ def _passages_size(passages: list[Passage]) -> int:
     return len(encode({"passages": passages})) if passages else 0
 
 
-def _interleave(findings: list[Finding], fields: Sequence[str]) -> list[Finding]:
+def _in_turns_by(findings: list[Finding], fields: Sequence[str]) -> list[Finding]:
     if not fields or len(findings) < 2:
         return findings
+    party_of = attrgetter(fields[0])
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
-        groups.setdefault(getattr(finding, fields[0]), []).append(finding)
-    turns = [item for group in groups.values() for item in enumerate(_interleave(group, fields[1:]))]
-    return [finding for _, finding in sorted(turns, key=lambda item: item[0])]
+        groups.setdefault(party_of(finding), []).append(finding)
+    return in_turns((finding for group in groups.values() for finding in _in_turns_by(group, fields[1:])), party_of)
 
 
 def _record(finding: Finding) -> FindingRecord:

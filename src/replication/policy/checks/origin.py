@@ -12,10 +12,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import groupby, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import Transcript
+from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
@@ -197,8 +197,7 @@ def _sources(conversation: Conversation, transcript: Transcript) -> Iterator[Sou
 
 def _to_search(missing: Iterable[_Checked]) -> list[_Checked]:
     """Select the values whose source is searched. The arguments take turns, so that decoys in one hide no other."""
-    turns = zip_longest(*(list(items) for _, items in groupby(missing, lambda item: item.argument)))
-    return list(islice((item for turn in turns for item in turn if item), MAX_SOURCE_SEARCHES))
+    return in_turns(missing, lambda item: item.argument)[:MAX_SOURCE_SEARCHES]
 
 
 def _searched_text(value: Value) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from agent_consensus.formats.names import lineage
+from replication._util.turns import in_turns
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.schema.permits import account_of
@@ -73,7 +73,7 @@ async def read_page(
     calls = [item for item in urgent if item.action == PERMIT and wanted.matches_names(item)]
     ordered = [
         *sorted((item for item in urgent if item.action != PERMIT), key=lambda item: not awaits_vote(item)),
-        *_in_turns(_in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
+        *in_turns(in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
         *(call for call in calls if not awaits_vote(call)),
     ]
     rows: list[ProposalInfo] = []
@@ -93,17 +93,6 @@ async def read_page(
         end=end,
         remaining=max(0, len(ordered) - end),
     )
-
-
-def _in_turns(calls: Iterable[ProposalInfo], party_of: Callable[[ProposalInfo], str]) -> list[ProposalInfo]:
-    """Order calls so that the first call of every party comes before the second call of any party, and so on."""
-    turns: Counter[str] = Counter()
-
-    def next_turn(call: ProposalInfo) -> int:
-        turns[party_of(call)] += 1
-        return turns[party_of(call)]
-
-    return sorted(calls, key=next_turn)
 
 
 def _by_agent(cache: ConsoleCache, calls: Iterable[ProposalInfo]) -> dict[str, list[ProposalInfo]]:

@@ -17,14 +17,13 @@ from replication._util.limits import parse_proposal_id
 from replication.activity.seen import SeenReader
 from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
+from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
 from replication.schema.permits import account_of
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.text.status import approvals_needed, find_vote, group_counts
-
-QUARANTINE: Final = "quarantine"
 
 READ_SECONDS: Final = 3.0
 """How long the page of a call waits for the holds and the counted attacks of its agent."""
@@ -73,7 +72,7 @@ def stop_state(
 ) -> StopState:
     """Combine the holds on an agent and on its parents with the open proposals."""
     hold = blocking_hold(holds)
-    quarantines = [item for item in cache.open if (item.action, item.target) == (QUARANTINE, agent)]
+    quarantines = [item for item in cache.open if (item.action, item.target) == (ProposalAction.QUARANTINE, agent)]
     proposal = max(quarantines, key=lambda item: (_progress(item), item.is_stop), default=None)
     needed = None
     if proposal is not None:
@@ -81,7 +80,7 @@ def stop_state(
     has_joined = any(item.is_stop and not _is_opposed(item) and _has_approved(user, item) for item in quarantines)
     counts = bool(user.voters)
     if user.approver:
-        counts = group_counts(QUARANTINE, user.approver, cache.rules, cache.approver_policies)
+        counts = group_counts(ProposalAction.QUARANTINE, user.approver, cache.rules, cache.approver_policies)
     may_press = bool(user.may_propose or user.approver) and hold is None and not has_joined
     return StopState(agent, hold, proposal, needed, may_press, counts, attacks_left)
 
@@ -97,7 +96,12 @@ def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms:
     A faulty voter could offer a stop that is about to end, that someone has already opposed, or that an open release
     would end.
     """
-    lifetime_ms = min(filter(None, (rules.window_ms(QUARANTINE), rules.expiry_ms(QUARANTINE), MAX_LIFETIME_MS)))
+    lifetime_ms = min(
+        filter(
+            None,
+            (rules.window_ms(ProposalAction.QUARANTINE), rules.expiry_ms(ProposalAction.QUARANTINE), MAX_LIFETIME_MS),
+        )
+    )
     released = max((item.seen for item in proposals if item.action == RELEASE), default=0)
     usable = (
         item
@@ -116,7 +120,7 @@ def stops_to_approve(proposals: Sequence[ProposalInfo], joined: ProposalInfo) ->
     Those approvals are then not wasted. The release of the joined stop also ends an older quarantine.
     """
     stops = [item for item in proposals if item.is_stop]
-    older = [item for item in proposals if item.action == QUARANTINE and _number(item) < _number(joined)]
+    older = [item for item in proposals if item.action == ProposalAction.QUARANTINE and _number(item) < _number(joined)]
     closest = (max([joined, *others], key=_progress) for others in (older, stops))
     return list({item.id: item for item in (*closest, joined)}.values())
 

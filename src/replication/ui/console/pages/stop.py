@@ -16,11 +16,12 @@ from replication._util.codec import encode
 from replication.activity.voters import VoterPanel
 from replication.api.messages import GetSummaryRequest, ListHoldsRequest, ProposalInfo, VoteValue
 from replication.client import new_request_id
+from replication.consensus.model import ProposalAction
 from replication.schema.records import DEVICE_REQUEST_TTL_MS, STOP_PREFIX, Approval, DeviceSigned, RequestStop
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed, forward_statement
 from replication.ui.console.pages.agents import agent_name
-from replication.ui.console.stops import QUARANTINE, blocking_hold, stop_state, stop_to_join, stops_to_approve
+from replication.ui.console.stops import blocking_hold, stop_state, stop_to_join, stops_to_approve
 from replication.ui.text.status import find_vote
 
 MAX_READS: Final = 4
@@ -60,7 +61,7 @@ async def _choose(console: Console, agent: str, new_id: str = "") -> list[Propos
         return []
     pending = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
     cached = (item for item in console.cache.open if item.target == agent)
-    known = {item.id: item for item in cached if item.id in pending or item.action != QUARANTINE}
+    known = {item.id: item for item in cached if item.id in pending or item.action != ProposalAction.QUARANTINE}
     for proposal_id in filter(None, {*pending[-MAX_READS:], new_id}):
         known[proposal_id] = await console.find_proposal(proposal_id)
     proposals = [item for item in known.values() if not item.decided]
@@ -79,10 +80,10 @@ async def _propose(console: Console, user: ConsoleUser, agent: str) -> str:
     """Propose a stop for an operator, and return its ID. The request ID makes one proposal of all copies."""
     request_id = STOP_PREFIX + new_request_id()
     if console.cache.own_node:
-        return (await console.propose(user, QUARANTINE, agent, request_id=request_id)).id
+        return (await console.propose(user, ProposalAction.QUARANTINE, agent, request_id=request_id)).id
     async with console.operator_client(user.voters) as client:
         reports = await VoterPanel(client).ask(
-            lambda voter: client.propose(QUARANTINE, agent, request_id=request_id, node=voter)
+            lambda voter: client.propose(ProposalAction.QUARANTINE, agent, request_id=request_id, node=voter)
         )
     ids = [proposal.id for proposal in reports.values()]
     return max(ids, key=ids.count)
