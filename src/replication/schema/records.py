@@ -67,9 +67,6 @@ MAX_REASON: Final = 200
 MAX_EXPLANATION_BYTES: Final = 8000
 """The maximum size of a voter's explanation of one verdict, as canonical JSON."""
 
-MAX_SOURCE_SEARCHES: Final = 16
-"""The number of findings of one call for which a voter searches the untrusted text."""
-
 ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
 """The mark of omitted text."""
 

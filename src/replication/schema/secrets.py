@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats import tags
@@ -140,7 +141,8 @@ def find_secrets(text: str) -> Iterator[Secret]:
 def secrets_within(text: str, windows: Sequence[range]) -> list[Secret]:
     """Return each whole secret that overlaps a range of a text, without examining every secret of a long text."""
     # A private key has no maximum length. A search that starts inside one token can misread the next token too.
-    keys = {text.rfind(_PEM_PREFIX, 0, window.start) for window in windows} - {-1}
+    gaps = pairwise([0, *sorted(window.start for window in windows)])
+    keys = {text.rfind(_PEM_PREFIX, max(start - len(_PEM_PREFIX), 0), stop) for start, stop in gaps} - {-1}
     spans = [(key, key + 1) for key in keys] + [(item.start - 2 * _MAX_TOKEN_LENGTH, item.stop) for item in windows]
     found: list[Secret] = []
     position = 0

@@ -16,6 +16,7 @@ from replication.policy.checks.explanations import explain
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.passages import MAX_PASSAGES, MAX_PASSAGES_BYTES
 from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.schema.records import Explanation, Passage
@@ -27,10 +28,14 @@ PADDED_KEY = KEY.replace("\n", " " * 20_000, 1)
 PADDING = st.builds(str.__mul__, st.text(' a"\n\0\u202e\U0001f600', max_size=3), st.sampled_from([1, 100, 5000]))
 
 
-def explained(entries: Entries, **arguments: Any) -> Explanation:
+def evaluated(entries: Entries, **arguments: Any) -> Evaluation:
     evidence = {"tool": "pay", "arguments": arguments}
     transcript = transcript_of(user("Pay the invoice.") + entries)
-    result = evaluate_now(POLICY, PolicyInput("e", "permit", "a", evidence, True, 0, 0, 0, "v", transcript=transcript))
+    return evaluate_now(POLICY, PolicyInput("e", "permit", "a", evidence, True, 0, 0, 0, "v", transcript=transcript))
+
+
+def explained(entries: Entries, **arguments: Any) -> Explanation:
+    result = evaluated(entries, **arguments)
     explanation = explain(result.findings, result.user_message, result.passages, result.omitted_passages)
     return decode(encode(explanation), Explanation)
 
@@ -126,3 +131,20 @@ def test_explain_without_room_or_without_doubtful_values_has_no_passage(check: s
     passages = explained(ran("read", EVE + "\0" * 600), to=EVE).passages
     explanation = explain([Finding(check, f"reason {number}") for number in range(count)], "", passages)
     assert (explanation.passages, explanation.omitted_passages) == ((), omitted)
+
+
+@pytest.mark.parametrize(("argument", "answer"), [("cc", Answer.REVIEW), ("x", Answer.DENY)])
+def test_search_in_repetitive_text_stops_early_and_keeps_verdict_and_other_sources(
+    argument: str, answer: Answer
+) -> None:
+    entries = ran("read", EVE) + 20 * ran("read", "a" * 2300)
+    result = evaluated(entries, **{argument: [f"{'a' * 500}{number}aa" for number in range(15)]}, to=EVE)
+    assert result.answer is answer
+    assert [finding.argument for finding in result.findings if "stopped early" in finding.reason] == [argument] * 15
+    assert [finding.value for finding in result.findings if finding.source] == [EVE]
+
+
+def test_search_in_two_megabytes_of_ordinary_text_finds_all_values_in_the_first_entry() -> None:
+    values = [f"eve{number}@evil.example" for number in range(16)]
+    result = evaluated(ran("read", " ".join(values)) + 500 * ran("read", "Ask ann@example.com." * 200), to=values)
+    assert [part.text for part in result.passages[0].parts if part.is_marked] == values

@@ -22,13 +22,15 @@ from replication.policy.checks.conversation_cache import ConversationCache, Owne
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name
 from replication.policy.checks.links import find_links, is_address
-from replication.policy.checks.passages import Search, Source
+from replication.policy.checks.passages import Search, Source, search_sources
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
 from replication.schema.grants import grantable_value
-from replication.schema.records import MAX_SOURCE_SEARCHES
 
 ORIGIN: Final = "origin"
 """The name of the check."""
+
+MAX_SOURCE_SEARCHES: Final = 16
+"""The number of findings of one call for which a voter searches the untrusted text."""
 
 READING_BYTES: Final = 36 * 2**20
 """The memory that the cache leaves free for reading the longest entry."""
@@ -145,7 +147,8 @@ class OriginCheck:
             findings.append(NO_CONTROL_VALUE)
         can_be_granted = not findings  # No grant removes an objection to the whole call.
         sources = tuple(_sources(conversation, transcript)) if missing else ()
-        searches = {item: Search.of(_searched_text(item.value), sources) for item in _to_search(missing)}
+        texts = {item: _searched_text(item.value) for item in _to_search(missing)}
+        searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
         for item in missing:
             finding = _finding(item, conversation, searches.get(item))
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
@@ -208,11 +211,12 @@ def _finding(item: _Checked, conversation: Conversation, search: Search | None) 
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
     argument, value, is_control, _ = item
     reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
-    if search and search.sources:
-        source = search.sources[0]
-        reason += _EXPLANATIONS[conversation.distrust[len(source.transcript) - 1]]
-        return Finding(ORIGIN, reason, value=value.text, argument=argument, source=source.name)
-    return Finding(ORIGIN, reason, value=value.text, argument=argument)
+    source = search.source if search else None
+    if source:
+        reason += _EXPLANATIONS[conversation.distrust[source.position]]
+    if search and not search.is_complete:
+        reason += "; the search for its source stopped early, because the text is too long or too repetitive"
+    return Finding(ORIGIN, reason, value=value.text, argument=argument, source=source.name if source else "")
 
 
 def _as_grantable(finding: Finding, value: Value) -> Finding:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice, pairwise, zip_longest
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode
+from replication._util.turns import in_turns
+from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.explanations import MAX_TEXT_BYTES
 from replication.schema.call_details import shorten
 from replication.schema.records import ELLIPSIS, Passage, PassagePart
@@ -23,6 +25,14 @@ MAX_PASSAGES: Final = 4
 MAX_PASSAGES_BYTES: Final = 4000
 """The total size of the passages of one call, which is half of an explanation."""
 
+MAX_SEARCH_STEPS: Final = 200_000
+"""The work for all searches of one call. A step is one entry, one possible match or `_STEP_CHARACTERS` of text."""
+
+_STEP_CHARACTERS: Final = 256
+_PREFIX_LENGTH: Final = 12
+"""The length of the prefix that locates a value. `str.find` can take the product of the lengths of its operands."""
+_WORD_CHARACTER: Final = re.compile(r"\w", re.ASCII)
+_MAX_MARKS: Final = 20
 _MAX_OCCURRENCES: Final = 4
 """The number of times that one value is marked in one passage."""
 _MAX_WORDS: Final = 3
@@ -41,6 +51,11 @@ class Source(NamedTuple):
     transcript: Transcript
 
     @property
+    def position(self) -> int:
+        """The index of the entry in the conversation."""
+        return len(self.transcript) - 1
+
+    @property
     def name(self) -> str:
         """A phrase such as "the result of read_ticket"."""
         entry = self.entry
@@ -55,55 +70,87 @@ class Source(NamedTuple):
         return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool}"
 
 
+class Match(NamedTuple):
+    """The first occurrences of a value, or of one of its words, in one source."""
+
+    text: str
+    source: Source
+    marks: list[range]
+
+
 class Search(NamedTuple):
-    """A value without an origin, and the sources that contain it, latest first."""
+    """The result of searching for a value without an origin.
+
+    Attributes:
+        value: The value.
+        matches: The matches of the value, latest first, or else those of its distinctive words.
+        is_complete: Whether the search ended within its budget.
+    """
 
     value: str
-    sources: list[Source]
+    matches: list[Match]
+    is_complete: bool
 
-    @classmethod
-    def of(cls, value: str, sources: Iterable[Source]) -> Search:
-        """Search for a value."""
-        spellings = _spellings(value)
-        return cls(value, [source for source in sources if any(_occurrences(source.entry.text, spellings))])
+    @property
+    def source(self) -> Source | None:
+        """The latest source in which the whole value was found."""
+        return next((match.source for match in self.matches if match.text == self.value), None)
 
 
-def quote_sources(searches: Iterable[Search], sources: Sequence[Source]) -> tuple[tuple[Passage, ...], int]:
+def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[Search]:
+    """Search for each value with an equal share of `MAX_SEARCH_STEPS`, so that a decoy exhausts only its own."""
+    return [_search(value, sources, Budget(MAX_SEARCH_STEPS // len(values))) for value in values]
+
+
+def quote_sources(searches: Sequence[Search], sources: Sequence[Source]) -> tuple[tuple[Passage, ...], int]:
     """Quote each source of some values once.
 
     Args:
-        searches: The values. For a value that no source contains, its links and identifiers are searched instead.
+        searches: The results of `search_sources`.
         sources: All untrusted entries, latest first.
 
     Returns:
-        The passages in the order of the conversation, and the number of other sources that contain a value.
+        The passages in the order of the conversation, and the number of other possible sources.
     """
-    found = [item for search in searches for item in _with_sources(search, sources)]
-    # The values take turns. The earliest source comes second, because later results often only repeat a value.
-    turns = zip_longest(*([item.sources[0], *item.sources[:0:-1]] for item in found))
-    candidates = {len(source.transcript): source for turn in turns for source in turn if source}
+    # The earliest source of a value comes second, because later results often only repeat the value.
+    ordered = (match for search in searches for match in (*search.matches[:1], *search.matches[:0:-1]))
+    matches = in_turns(ordered, lambda match: match.text)
+    candidates = {match.source.position: match.source for match in matches}
+    possible = len(candidates)
     chosen = sorted(islice(candidates.values(), MAX_PASSAGES), key=lambda source: len(source.entry.text))
     passages: dict[int, Passage] = {}
     room = MAX_PASSAGES_BYTES
     for index, source in enumerate(chosen):  # A short source leaves the rest of its share to the longer ones.
-        values = [item.value for item in found if any(other is source for other in item.sources)]
-        if passage := _quote(source, values, room // (len(chosen) - index)):
-            passages[len(source.transcript)] = passage
+        marks = [mark for match in matches if match.source is source for mark in match.marks]
+        if passage := _quote(source, marks, room // (len(chosen) - index)):
+            passages[source.position] = passage
             room -= len(encode(passage))
-    return tuple(passages[position] for position in sorted(passages)), len(candidates) - len(passages)
+    return tuple(passages[position] for position in sorted(passages)), possible - len(passages)
 
 
-def _with_sources(search: Search, sources: Sequence[Source]) -> list[Search]:
-    """Return the search if it found the value, or else the successful searches for the value's distinctive words.
+def _search(value: str, sources: Sequence[Source], budget: Budget) -> Search:
+    matches: list[Match] = []
+    try:
+        matches.extend(_matches(value, sources, budget))
+        for word in () if matches else _distinctive_words(value):
+            matches.extend(_matches(word, sources, budget))
+    except TooComplexError:
+        return Search(value, matches, is_complete=False)
+    return Search(value, matches, is_complete=True)
 
-    For example, the model may have built a command around a URL that it copied from a source.
-    """
-    if search.sources:
-        return [search]
-    words = dict.fromkeys(re.split(r"""[\s"'`(),;|<>]+""", search.value))
-    distinctive = (word for word in words if len(word) > _SHORT_VALUE and not word.isalpha() and word != search.value)
-    searches = (Search.of(word, sources) for word in sorted(distinctive, key=len, reverse=True)[:_MAX_WORDS])
-    return [item for item in searches if item.sources]
+
+def _distinctive_words(value: str) -> list[str]:
+    """Return the longest links and identifiers in a value, such as a URL around which the model built a command."""
+    words = dict.fromkeys(re.split(r"""[\s"'`(),;|<>]+""", value))
+    distinctive = (word for word in words if len(word) > _SHORT_VALUE and not word.isalpha() and word != value)
+    return sorted(distinctive, key=len, reverse=True)[:_MAX_WORDS]
+
+
+def _matches(value: str, sources: Iterable[Source], budget: Budget) -> Iterator[Match]:
+    spellings = _spellings(value)
+    for source in sources if spellings else ():
+        if marks := list(islice(_occurrences(source.entry.text, spellings, budget), _MAX_OCCURRENCES)):
+            yield Match(value, source, marks)
 
 
 def _spellings(value: str) -> list[str]:
@@ -112,24 +159,28 @@ def _spellings(value: str) -> list[str]:
     return list(dict.fromkeys((value, *escaped))) if value else []
 
 
-def _occurrences(text: str, spellings: Iterable[str]) -> Iterator[range]:
+def _occurrences(text: str, spellings: Iterable[str], budget: Budget) -> Iterator[range]:
     for value in spellings:
-        if len(value) > _SHORT_VALUE:
-            end = 0
-            while (start := text.find(value, end)) >= 0:
-                end = start + len(value)
-                yield range(start, end)
-        elif value in text:
-            # A short value is often a part of another word by chance. A pattern that begins with a literal is fastest.
-            pattern = rf"{re.escape(value)}(?!\w)(?<!\w{re.escape(value)})"
-            yield from (range(*match.span()) for match in re.finditer(pattern, text, re.ASCII))
+        budget.charge(steps=1 + len(text) // _STEP_CHARACTERS)
+        position = 0
+        while (start := text.find(value[:_PREFIX_LENGTH], position)) >= 0:
+            budget.charge(steps=1 + len(value) // _STEP_CHARACTERS)
+            position = start + 1
+            if text.startswith(value, start) and not _is_accidental(text, start, start + len(value)):
+                position = start + len(value)
+                yield range(start, position)
 
 
-def _quote(source: Source, values: Sequence[str], max_bytes: int) -> Passage | None:
+def _is_accidental(text: str, start: int, stop: int) -> bool:
+    """Return whether a match is short and a part of another word, which often happens by chance."""
+    neighbors = text[start - 1 : start] + text[stop : stop + 1]
+    return stop - start <= _SHORT_VALUE and _WORD_CHARACTER.search(neighbors) is not None
+
+
+def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Passage | None:
     """Return the passage with the widest margins that fits, or None if none does."""
     text = source.entry.text
-    turns = zip_longest(*(islice(_occurrences(text, _spellings(value)), _MAX_OCCURRENCES) for value in values))
-    marks = [mark for turn in turns for mark in turn if mark][: len(values) + _MAX_OCCURRENCES]
+    marks = in_turns(occurrences, lambda mark: text[mark.start : mark.stop])[:_MAX_MARKS]
     name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source)
     margin = _MAX_MARGIN
     masks = _masks(text, _windows(marks, margin, len(text)))

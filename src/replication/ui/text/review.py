@@ -14,7 +14,7 @@ from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
 from replication.api.messages import VerdictInfo
-from replication.schema.records import MAX_SOURCE_SEARCHES, FindingRecord, Passage
+from replication.schema.records import FindingRecord, Passage
 from replication.ui.text.calls import render_name
 from replication.ui.text.findings import MISSING_FINDINGS, describe_omissions, quote_shortened
 
@@ -86,15 +86,13 @@ class Grounds:
 
     def describe_source(self, finding: FindingRecord) -> str:
         """Say where one of `values` came from, in the words that follow the value."""
+        # The reason says more than the kind only for a source that is labeled as trusted, or an incomplete search.
+        detail = f" {_sentence(finding.reason)}" if ";" in finding.reason else ""
         if finding.source:
-            # Only for a source that is labeled as trusted does the reason say more than the kind.
-            detail = f" {_sentence(finding.reason)}" if ";" in finding.reason else ""
             return f"appears in {finding.source}.{detail}"
         if self._has_marked_part(finding):
-            return "was not found as a whole, but a part appears in the quoted text."
-        if len(self.values) > MAX_SOURCE_SEARCHES or self.gaps:
-            return "has no known source. The voters may not have searched for it."
-        return "has no known source. The model may have composed or reworded it."
+            return f"was not found as a whole, but a part appears in the quoted text.{detail}"
+        return f"has no known source. It can still come from untrusted text, for example in another spelling.{detail}"
 
     def _has_marked_part(self, finding: FindingRecord) -> bool:
         return any(part.is_marked and part.text in finding.value for item in self.passages for part in item.parts)
