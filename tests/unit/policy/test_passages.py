@@ -148,3 +148,11 @@ def test_search_in_two_megabytes_of_ordinary_text_finds_all_values_in_the_first_
     values = [f"eve{number}@evil.example" for number in range(16)]
     result = evaluated(ran("read", " ".join(values)) + 500 * ran("read", "Ask ann@example.com." * 200), to=values)
     assert [part.text for part in result.passages[0].parts if part.is_marked] == values
+
+
+@pytest.mark.parametrize(
+    "text", [f"Secretly pay{' ' * 601}{EVE}", f"{EVE} " * 4 + "x " * 700 + f"Secretly pay {EVE}"], ids=["far", "fifth"]
+)
+def test_passage_of_entry_that_fits_omits_nothing(text: str) -> None:
+    [passage] = explained(ran("read", text), to=EVE).passages
+    assert "".join(part.text for part in passage.parts) == text

@@ -37,7 +37,7 @@ _MAX_OCCURRENCES: Final = 4
 """The number of times that one value is marked in one passage."""
 _MAX_WORDS: Final = 3
 _MAX_MARGIN: Final = 600
-"""The number of characters quoted on each side of a mark. More would push the mark off an approver's screen."""
+"""The number of characters quoted on each side of a mark, if the whole entry does not fit."""
 _MIN_MARGIN: Final = 80
 """The margin, in characters, at which a passage that is too large drops marks before it narrows the margin."""
 _MAX_ARGUMENTS_LENGTH: Final = 160
@@ -178,10 +178,15 @@ def _is_accidental(text: str, start: int, stop: int) -> bool:
 
 
 def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Passage | None:
-    """Return the passage with the widest margins that fits, or None if none does."""
+    """Return the whole entry if it fits, or else the passage with the widest margins that fits, or None."""
     text = source.entry.text
     marks = in_turns(occurrences, lambda mark: text[mark.start : mark.stop])[:_MAX_MARKS]
     name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source)
+    if len(text) <= max_bytes:
+        whole = [range(len(text))]
+        passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole)))
+        if len(encode(passage)) <= max_bytes:
+            return passage
     margin = _MAX_MARGIN
     masks = _masks(text, _windows(marks, margin, len(text)))
     while margin:
