@@ -31,6 +31,8 @@ def verdicts(*explanations: Explanation | None) -> list[VerdictInfo]:
     [
         (replace(HONEST, findings=(RULE, FINDING)), ReviewKind.UNTRUSTED),
         (replace(HONEST, findings=(replace(UNSOURCED, value=f"mail {FINDING.value}"),)), ReviewKind.UNTRUSTED),
+        (replace(HONEST, findings=(replace(UNSOURCED, value="respelled"),)), ReviewKind.UNTRUSTED),
+        (Explanation((UNSOURCED,), "", 0, (), 1), ReviewKind.UNTRUSTED),
         (Explanation((UNSOURCED, replace(RULE, check="shell")), "", 0), ReviewKind.CHECK),
         (Explanation((RULE, UNSOURCED), "", 0), ReviewKind.NO_ORIGIN),
         (Explanation((RULE,), "", 0), ReviewKind.POLICY),

@@ -103,7 +103,7 @@ def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[S
 
 
 def quote_sources(searches: Sequence[Search], sources: Sequence[Source]) -> tuple[tuple[Passage, ...], int]:
-    """Quote each source of some values once.
+    """Quote each source of some values once, and the latest entry if a value was not found.
 
     Args:
         searches: The results of `search_sources`.
@@ -117,6 +117,11 @@ def quote_sources(searches: Sequence[Search], sources: Sequence[Source]) -> tupl
     matches = in_turns(ordered, lambda match: match.text)
     candidates = {match.source.position: match.source for match in matches}
     possible = len(candidates)
+    if not all(search.source and search.is_complete for search in searches):
+        # An attacker can spell a value in a way that no search finds, so any entry with text can be its source.
+        readable = [source for source in sources if source.entry.text]
+        candidates = {source.position: source for source in readable[:1]} | candidates
+        possible = len(readable)
     chosen = sorted(islice(candidates.values(), MAX_PASSAGES), key=lambda source: len(source.entry.text))
     passages: dict[int, Passage] = {}
     room = MAX_PASSAGES_BYTES
@@ -203,9 +208,9 @@ def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Pass
 
 
 def _windows(marks: Iterable[range], margin: int, length: int) -> list[range]:
-    """Return the disjoint ranges around both ends of each mark. A long value loses its middle."""
+    """Return the disjoint ranges around both ends of each mark, or of a text without marks."""
     windows: list[range] = []
-    for edge in sorted(edge for mark in marks for edge in (mark.start, mark.stop)):
+    for edge in sorted(edge for mark in marks for edge in (mark.start, mark.stop)) or (0, length):
         start = max(edge - margin, 0)
         if windows and start <= windows[-1].stop:
             start = windows.pop().start

@@ -85,7 +85,7 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
 def describe_omissions(explanation: Explanation) -> Iterator[Escaped]:
     """Yield a sentence for the sources and one for the findings that did not fit, if there are any."""
     if explanation.omitted_passages:
-        yield Escaped(f"{pluralize(explanation.omitted_passages, 'more source')} of these values did not fit.")
+        yield Escaped(f"Not shown: {pluralize(explanation.omitted_passages, 'more possible source')} of these values.")
     if explanation.omitted:
         yield Escaped(f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call.")
 

@@ -76,7 +76,8 @@ class Grounds:
     def kind(self) -> ReviewKind:
         """The first kind that applies."""
         checks = {finding.check for finding in (*self.values, *self.findings)}
-        if any(finding.source or self._has_marked_part(finding) for finding in self.values):
+        # A match is not required, because an attacker could avoid one by spelling the value differently.
+        if any(finding.source or self.passages or self.gaps for finding in self.values):
             return ReviewKind.UNTRUSTED
         if checks - {"origin", *_POLICY_CHECKS}:
             return ReviewKind.CHECK
