@@ -204,6 +204,19 @@ class Explanation(CanonicalStruct, frozen=True):
             raise ValueError(f"an explanation must be at most {MAX_EXPLANATION_BYTES} bytes")
 
 
+class LoggedExcerpt(CanonicalStruct, frozen=True):
+    """An excerpt as a verdict log keeps it, with only a digest of its passages, which quote whole tool results."""
+
+    explanation: Explanation
+    salt: Salt
+    withheld: Digest | None = None
+
+    @cached
+    def digest(self) -> str:
+        """The first 128 bits of the SHA-256 of the canonical JSON, in hex."""
+        return digest_of(self)[:32]
+
+
 class Excerpt(CanonicalStruct, frozen=True):
     """A salted explanation, which quotes a tool call and its transcript.
 
@@ -214,9 +227,16 @@ class Excerpt(CanonicalStruct, frozen=True):
     salt: Salt
 
     @cached
+    def logged(self) -> LoggedExcerpt:
+        """The excerpt without its passages."""
+        full = self.explanation
+        bare = Explanation(full.findings, full.user_message, full.omitted)
+        return LoggedExcerpt(bare, self.salt, None if bare == full else digest_of(self))
+
+    @property
     def digest(self) -> str:
-        """The first 128 bits of the SHA-256 of the excerpt's canonical JSON, in hex."""
-        return digest_of(self)[:32]
+        """The digest that a verdict signs, which proves both the excerpt and its logged form."""
+        return self.logged.digest
 
 
 class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):

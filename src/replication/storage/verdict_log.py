@@ -397,10 +397,10 @@ class VerdictLog:
             accounts: The account within that enforcement point of each verdict.
             verdicts: The verdicts, numbered consecutively from `next_number`.
             now_ms: The current time.
-            excerpts: The excerpts that the verdicts sign.
+            excerpts: The excerpts that the verdicts sign. Their passages are not stored.
             details: The details of the call of each verdict, or nothing if they must not be kept.
         """
-        stored = {excerpt.digest: encode(excerpt) + b"\t" for excerpt in excerpts}
+        stored = {excerpt.digest: encode(excerpt.logged) + b"\t" for excerpt in excerpts}
         segment = self._open or self._begin_segment(verdicts[0].number, now_ms)
         records = [
             RECORD % (now_ms, account.encode(), encode(call), stored.get(verdict.excerpt, b""), verdict.line)

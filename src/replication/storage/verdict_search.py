@@ -19,7 +19,7 @@ from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
 from replication.crypto.merkle import Tree, leaf_hash
 from replication.schema.permits import UNAUTHORIZED_AGENT, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
-from replication.schema.records import Excerpt
+from replication.schema.records import LoggedExcerpt
 from replication.storage.verdict_index import PROBES, agent_terms, details_of, line_of, request_key, term, time_of
 from replication.storage.verdict_log import REJECTED_ENTRY, guarded
 
@@ -79,9 +79,9 @@ class StoredVerdict(NamedTuple):
         return cls(decode(line_of(record), PermitVerdict), record)
 
     @property
-    def excerpt(self) -> Excerpt | None:
+    def excerpt(self) -> LoggedExcerpt | None:
         """The excerpt that the verdict signs, or None."""
-        return next((decode(part, Excerpt) for part in self.record.split(b"\t")[3:-1]), None)
+        return next((decode(part, LoggedExcerpt) for part in self.record.split(b"\t")[3:-1]), None)
 
 
 class SearchPage(NamedTuple):
@@ -113,7 +113,7 @@ class SegmentMatches(NamedTuple):
 
     entry: int | None
     verdicts: Matches
-    excerpts: tuple[Excerpt, ...]
+    excerpts: tuple[LoggedExcerpt, ...]
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from replication.schema.permits import (
     PermitVerdict,
     VerdictValue,
 )
-from replication.schema.records import Commit, Entry, Excerpt, Explanation, QuorumCertificate, Signed, VerdictRoot
+from replication.schema.records import Commit, Entry, Explanation, LoggedExcerpt, QuorumCertificate, Signed, VerdictRoot
 from replication.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
@@ -138,7 +138,7 @@ class LogExcerpt(TaggedStruct, frozen=True, tag="logexcerpt"):
     voter: Name
     verdicts: tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
     root: RootProof | None = None
-    explanations: tuple[Excerpt, ...] = ()
+    explanations: tuple[LoggedExcerpt, ...] = ()
 
 
 class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):

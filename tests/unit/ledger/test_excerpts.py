@@ -13,7 +13,7 @@ from tests.support.findings import SENTENCE, explanation, longest_message
 from tests.support.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
-from replication._util.codec import decode, encode
+from replication._util.codec import MalformedError, decode, encode
 from replication.errors import VerificationError
 from replication.ledger import admission
 from replication.node.rpc import responses
@@ -31,7 +31,15 @@ from replication.schema.permits import (
     excerpt_of,
     select_excerpts,
 )
-from replication.schema.records import MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
+from replication.schema.records import (
+    MAX_ITEMS,
+    Disclosure,
+    Excerpt,
+    Passage,
+    PassagePart,
+    SaltedDigest,
+    attachment_digest,
+)
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.scrubber import scrub
 from replication.storage.verdict_log import VerdictLog
@@ -178,8 +186,25 @@ def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_
     crashed = VerdictLog(tmp_path / "log")
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log = VerdictLog(tmp_path / "log")
-    assert prove(tmp_path / "log", [1]) == [(None, ((verdict, ()),), (excerpt,))]
+    assert prove(tmp_path / "log", [1]) == [(None, ((verdict, ()),), (excerpt.logged,))]
     assert log._usage["gateway"] > len(verdict.line) + len(encode(excerpt)) + 1024
     log.close()
     crashed._tail.close()
     crashed._connection.close()
+
+
+def test_verdict_log_stores_no_passage_and_still_proves_the_findings(tmp_path: Path) -> None:
+    request = LedgerBuilder().request()
+    excerpt, changed = (
+        excerpt_of(request, replace(explanation("Pay."), passages=(Passage("a file", "", (PassagePart(text),)),)))
+        for text in ("hunter2", "other")
+    )
+    verdict = PermitVerdict.to(request, 1, REVIEW, "", (0, 0), excerpt)
+    log = VerdictLog(tmp_path / "log")
+    log.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
+    log.close()
+    [(_, _, [logged])] = prove(tmp_path / "log", [1])
+    assert logged.explanation == explanation("Pay.")
+    assert logged.digest == verdict.excerpt != changed.digest
+    with pytest.raises(MalformedError):  # A proposer cannot pass the logged form to approvers.
+        decode(encode(logged), Excerpt)
