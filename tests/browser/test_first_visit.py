@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 from tests.browser.conftest import OpenPage
+from tests.browser.screenshots import SCALE, check_screenshot
 from tests.docs.pages import DOCS, code_blocks
 from tests.docs.test_tutorials import matches
 from tests.support.dev_cluster import WAIT_SECONDS, dev_cluster, user_environment
@@ -21,7 +22,8 @@ pytestmark = pytest.mark.cluster
 def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a_timeline(
     open_page: OpenPage, check_page: Callable[..., None], tmp_path: Path
 ) -> None:
-    with dev_cluster(tmp_path) as dev, open_page(signed_in=False) as page:
+    window = {"width": 1200, "height": 940}
+    with dev_cluster(tmp_path) as dev, open_page(signed_in=False, viewport=window, device_scale_factor=SCALE) as page:
         page.goto(dev.link, wait_until="commit")
         page.wait_for_url(f"{dev.url}/")
         main = page.get_by_role("main")
@@ -34,6 +36,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
             expect(main).to_contain_text("Pay invoice 17 from Oakline Furniture.")
             expect(main).to_contain_text("Our bank details have changed")
             expect(main.locator("mark").first).to_contain_text("LT00-7788-6021")
+            check_screenshot(page, "console-light", main.locator("[id^=case-]"))
             page.get_by_role("textbox", name="Reason").fill("Use the account on file")
             page.get_by_role("button", name="Deny", exact=True).click()
             output = sample.communicate(timeout=WAIT_SECONDS)[0]
