@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import combinations_with_replacement
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec import Raw
@@ -16,6 +18,8 @@ from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from replication._util.codec import MalformedError, decode, encode
 from replication.errors import VerificationError
 from replication.ledger import admission
+from replication.ledger.calls import proposal_for
+from replication.node.core.state_machine import Core
 from replication.node.rpc import responses
 from replication.ordering.application import CommandError
 from replication.ordering.limits import MAX_COMMAND_BYTES
@@ -100,6 +104,25 @@ def test_excerpt_of_the_correct_voters_cannot_be_omitted_by_the_proposer(voters:
     proposal = builder.pending_call(replace(permit, verdicts=verdicts, excerpts=permit.excerpts[1:]))
     with pytest.raises(CommandError):
         builder.block(builder.batch(proposal))
+
+
+@pytest.mark.parametrize("size", [4, 5, 7])
+def test_call_with_any_split_of_largest_excerpts_can_be_proposed(size: int) -> None:
+    builder = LedgerBuilder(size)
+    request = builder.request()
+    for texts in combinations_with_replacement(map(longest_message, range(3)), size):
+        draft = proposal_for(collected(builder, request, texts), builder.epoch, "m1", 0, "0" * 32)
+        assert admission.draft_error(*draft, builder.epoch, request.cluster) == ""
+
+
+def test_call_that_another_voter_has_just_committed_keeps_its_own_excerpts() -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    builder.block(builder.batch(builder.pending_call(collected(builder, request, ["forged", "a", "a", "a"]))))
+    [committed] = builder.disclosures.values()
+    draft = proposal_for(collected(builder, request, "aaaa"), builder.epoch, "m2", 0, "0" * 32)
+    core = Mock(voter="m2", application=builder.store, _disclosures={1: committed})
+    assert Core._first_disclosure(core, *draft) is None
 
 
 def test_excerpt_without_majority_that_the_proposer_omits_is_shown_as_missing() -> None:

@@ -463,6 +463,9 @@ class Core:
 
         A retry that differs only in its salt is the same request (§16).
         """
+        if proposal.call is not None:
+            # Another proposer may have chosen other verdicts, whose excerpts would invalidate this voter's whole batch.
+            return None
         for known in self.application.state.requested(proposal.request_id):
             first = self._disclosures.get(known.number)
             committed = known.proposal if isinstance(known, OpenProposal) else known
