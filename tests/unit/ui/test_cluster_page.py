@@ -32,11 +32,12 @@ def test_faulty_voters_with_one_accuser_are_not_confirmed() -> None:
     assert confirmed_faulty([accusing()], 1) is None
 
 
-def test_findings_for_viewers_omit_local_files_and_one_nodes_flood() -> None:
-    flood = [Finding(Severity.CRITICAL, "node-4", "x" * 10_000, "")] * 100
+@pytest.mark.parametrize("subject", ["node-4", "invented-{}"])
+def test_findings_for_viewers_omit_local_files_and_one_nodes_flood(subject: str) -> None:
+    flood = [Finding(Severity.CRITICAL, subject.format(number), "x" * 10_000, "") for number in range(100)]
     real = Finding(Severity.WARNING, "node-2", "the node is unreachable", "")
     own = check_expiry(THIS_CLIENT, CertificateState(1, 1, "cannot write /private/tls"), 0)
-    shown = checkup.for_viewers([*flood, real, *own])
+    shown = checkup.for_viewers([*flood, real, *own], VOTERS)
     assert real in shown
     assert len(shown) == checkup.MAX_FINDINGS_PER_SUBJECT + 2
     assert max(len(finding.message) for finding in shown) == checkup.MAX_CHARACTERS
@@ -47,7 +48,11 @@ def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch
     examine = AsyncMock(side_effect=ValueError("/private"))
     monkeypatch.setattr(checkup, "examine_cluster", examine)
     cache: Any = SimpleNamespace(
-        health=assess(VOTERS, statuses()), start=asyncio.create_task, epochs=None, client=SimpleNamespace(config=None)
+        voters=VOTERS,
+        health=assess(VOTERS, statuses()),
+        start=asyncio.create_task,
+        epochs=None,
+        client=SimpleNamespace(config=None),
     )
 
     async def poll() -> checkup.Report | None:

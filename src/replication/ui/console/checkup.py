@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -73,7 +73,7 @@ class Checkup:
         except Exception:  # The page must not keep an earlier clean result, whatever a faulty node has sent.
             _log.exception("cannot examine the cluster")
             findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
-        shown = for_viewers(findings)
+        shown = for_viewers(findings, self._cache.voters)
         self._report = Report(shown, len(findings) - len(shown), time.time_ns() // 1_000_000)
         self._ended = time.monotonic()
 
@@ -87,7 +87,7 @@ class Checkup:
         return replace(config, endpoints=tuple(known.get(item.id, Endpoint(item.address, item.id)) for item in voters))
 
 
-def for_viewers(findings: Iterable[Finding]) -> list[Finding]:
+def for_viewers(findings: Iterable[Finding], voters: Collection[str]) -> list[Finding]:
     """Return the findings to show, critical findings first.
 
     A faulty node cannot fill the page. The details about the console's own certificate, which name files, are omitted.
@@ -95,10 +95,12 @@ def for_viewers(findings: Iterable[Finding]) -> list[Finding]:
     counts = Counter[str]()
     shown = []
     for finding in sorted(findings, key=lambda item: item.severity is not Severity.CRITICAL):
-        counts[finding.subject] += 1
+        # A faulty node can invent voters and executors, so all other names count as one subject.
+        subject = finding.subject if finding.subject in (*voters, "cluster") else ""
+        counts[subject] += 1
         if finding.subject == THIS_CLIENT:
             shown.append(Finding(finding.severity, _CONSOLE, finding.message.partition(": ")[0], _RUN_DOCTOR))
-        elif counts[finding.subject] <= MAX_FINDINGS_PER_SUBJECT:
+        elif counts[subject] <= MAX_FINDINGS_PER_SUBJECT:
             texts = finding.subject, finding.message, finding.advice
             shown.append(Finding(finding.severity, *(text[:MAX_CHARACTERS] for text in texts)))
     return shown
