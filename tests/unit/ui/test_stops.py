@@ -30,7 +30,7 @@ from replication.node.rpc.responses import open_proposals
 from replication.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.pages.stop import _choose
-from replication.ui.console.stops import blocking_hold, stop_to_join, stops_to_approve
+from replication.ui.console.stops import blocking_hold, load_stop, stop_to_join, stops_to_approve
 from replication.ui.text.status import approvals_needed
 from replication.verify import verify_export
 
@@ -191,3 +191,18 @@ def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(buil
     with pytest.raises(HTTPException):
         asyncio.run(_choose(console, "agent-7", "prop-0001"))
     assert asyncio.run(_choose(console, "agent-7", "prop-0001")) == []
+
+
+def test_load_stop_during_an_outage_waits_for_no_node() -> None:
+    console = AsyncMock(cache=Mock(open=[], read_error="node-1 did not respond"))
+    console.ask.side_effect = TimeoutError
+    state = asyncio.run(load_stop(console, Mock(approver=None), Mock(target="agent-7", fixed_parts=1)))
+    assert (state.hold, state.attacks_left, state.may_press) == (None, None, True)
+    console.ask.assert_not_called()
+
+
+def test_stops_of_one_approver_leave_slots_for_everyone_else(builder: LedgerBuilder) -> None:
+    attempts = builder.epoch.rules.share(builder.epoch.n)
+    for name in (*["@mallory"] * attempts, "@anna", "operator"):
+        open_stop(builder, requested_by=name)
+    assert [item.requested_by for item in listed(builder)[-2:]] == ["@anna", "operator"]

@@ -57,6 +57,8 @@ async def load_stop(console: Console, user: ConsoleUser, call: ProposalInfo) -> 
     The button stops the agent's fixed name, because the agent could evade a hold on a name that it has chosen.
     """
     agent = account_of(call.target, call.fixed_parts)
+    if console.cache.read_error:  # Otherwise each page would wait for nodes that are known not to respond.
+        return stop_state(console.cache, user, agent, ())
     holds: Sequence[HoldInfo] = ()
     attacks_left = None
     with suppress(ReplicationError, TimeoutError):
