@@ -30,9 +30,9 @@ def verdicts(*explanations: Explanation | None) -> list[VerdictInfo]:
     ("honest", "kind"),
     [
         (replace(HONEST, findings=(RULE, FINDING)), ReviewKind.UNTRUSTED),
-        (replace(HONEST, findings=(replace(UNSOURCED, value=f"mail {FINDING.value}"),)), ReviewKind.UNTRUSTED),
-        (replace(HONEST, findings=(replace(UNSOURCED, value="respelled"),)), ReviewKind.UNTRUSTED),
-        (Explanation((UNSOURCED,), "", 0, (), 1), ReviewKind.UNTRUSTED),
+        (replace(HONEST, findings=(replace(UNSOURCED, value=f"mail {FINDING.value}"),)), ReviewKind.SUSPECTED),
+        (replace(HONEST, findings=(replace(UNSOURCED, value="respelled"),)), ReviewKind.SUSPECTED),
+        (Explanation((UNSOURCED,), "", 0, (), 1), ReviewKind.SUSPECTED),
         (Explanation((UNSOURCED, replace(RULE, check="shell")), "", 0), ReviewKind.CHECK),
         (Explanation((RULE, UNSOURCED), "", 0), ReviewKind.NO_ORIGIN),
         (Explanation((RULE,), "", 0), ReviewKind.POLICY),
@@ -47,6 +47,10 @@ def test_grounds_with_one_faulty_voter_are_those_of_the_others(
     assert confirmed.passages == list(honest.passages if honest else ())
     assert FORGED.user_message not in confirmed.requests
     assert [grounds.voters for grounds in others] == ([] if forged is honest else [["m1"]])
+
+
+def test_kind_of_a_respelled_value_is_sorted_and_filtered_like_a_found_value() -> None:
+    assert (ReviewKind.SUSPECTED.category, ReviewKind.SUSPECTED.rank) == (ReviewKind.UNTRUSTED, 0)
 
 
 def test_grounds_of_different_policies_confirm_what_they_share() -> None:

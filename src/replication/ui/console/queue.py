@@ -83,7 +83,7 @@ async def read_page(
             break
         end += 1
         # A call that could not be read has no verdicts. It stays, because it may be of the wanted kind.
-        if not item.verdicts or wanted.kind in ("", kind_of(cache, item).value):
+        if not item.verdicts or wanted.kind in ("", kind_of(cache, item).category.value):
             rows.append(item)
     waiting = [item for item in rows if awaits_vote(item)]
     return QueuePage(

@@ -26,6 +26,7 @@ class ReviewKind(Enum):
     """The main reason why a proposal waits for a human. The kinds that need the closest look come first."""
 
     UNTRUSTED = "untrusted"
+    SUSPECTED = "suspected"
     UNCONFIRMED = "unconfirmed"
     CHECK = "check"
     NO_ORIGIN = "no-origin"
@@ -37,6 +38,7 @@ class ReviewKind(Enum):
         """The words for a badge or a filter."""
         return {
             ReviewKind.UNTRUSTED: "Value from untrusted text",
+            ReviewKind.SUSPECTED: "Possibly from untrusted text",
             ReviewKind.UNCONFIRMED: "Reason not confirmed",
             ReviewKind.CHECK: "Flagged by a check",
             ReviewKind.NO_ORIGIN: "No trusted origin",
@@ -45,9 +47,14 @@ class ReviewKind(Enum):
         }[self]
 
     @property
+    def category(self) -> ReviewKind:
+        """The kind for sorting, filters and colors, which an attacker must not change by respelling a value."""
+        return ReviewKind.UNTRUSTED if self is ReviewKind.SUSPECTED else self
+
+    @property
     def rank(self) -> int:
         """The position in a sorted list, starting at 0."""
-        return list(ReviewKind).index(self)
+        return list(ReviewKind).index(self.category)
 
 
 @dataclass(slots=True)
@@ -76,9 +83,10 @@ class Grounds:
     def kind(self) -> ReviewKind:
         """The first kind that applies."""
         checks = {finding.check for finding in (*self.values, *self.findings)}
-        # A match is not required, because an attacker could avoid one by spelling the value differently.
-        if any(finding.source or self.passages or self.gaps for finding in self.values):
+        if any(finding.source for finding in self.values):
             return ReviewKind.UNTRUSTED
+        if self.values and (self.passages or self.gaps):
+            return ReviewKind.SUSPECTED
         if checks - {"origin", *_POLICY_CHECKS}:
             return ReviewKind.CHECK
         if "origin" in checks:

@@ -72,7 +72,7 @@ async def _page(
         view=asdict(wanted) | {"from": start},
         agents=sorted({wanted.agent, *map(agent_of, calls)} - {""}),
         tools=sorted({wanted.tool, *(call.tool for call in calls)} - {""}),
-        kinds=[kind for kind in ReviewKind if kind is not ReviewKind.PROPOSAL],
+        kinds=[kind for kind in ReviewKind if kind is kind.category and kind is not ReviewKind.PROPOSAL],
         kind_of=partial(kind_of, cache),
         is_opened=bool(opened),
         ballots=[ballot_for(console, user, call) for call in shown],
