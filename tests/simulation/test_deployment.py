@@ -41,6 +41,8 @@ EFFECTS = {
         "refused: TOO_MANY_PROPOSALS",
         "refused: TOO_MANY_STREAMS",
     ),
+    "voter takes slots": ("excerpts: omitted by a voter",),
+    "enforcer takes slots": ("excerpts: omitted by an enforcer",),
     "operator takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
     "voter takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
     "enforcer takes bytes": ("accepted: RequestPermits", "full: audit_log_client"),

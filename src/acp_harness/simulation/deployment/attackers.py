@@ -3,7 +3,8 @@
 `Attacker` is generated from `replication.api.methods.CALLS`. It calls every RPC, reuses what it reads, and repeats each
 write at each node until the node refuses. The subclasses add what needs a secret or is not a typed RPC.
 
-Two invariants are checked here: a node accepts no call that the table forbids, and no call causes an internal error.
+Three invariants are checked here: a node accepts no call that the table forbids, no call causes an internal error,
+and no proposer can hide the voters' explanation of a tool call.
 """
 
 from __future__ import annotations
@@ -275,7 +276,19 @@ class EnforcerAttacker(Attacker):
             with suppress(PermitError):
                 _, collector, key = await self._sidecar.enforcer.evaluate(self._agents.new_call(tool))
                 self._knowledge.learn({"permit": encode(collector.permit()), "key": key})
+        await self._submit_unexplained()
         await super().explore()
+
+    async def _submit_unexplained(self) -> None:
+        """Submit a call without its excerpts. The node must end it, because it would invalidate a shared batch."""
+        engine = self._cluster.engine
+        with suppress(PermitError, RemoteError):
+            _, collector, _ = await self._sidecar.enforcer.evaluate(self._agents.new_call(REVIEWED_TOOL))
+            request = messages.RequestApprovalRequest(encode(structs.replace(collector.permit(), excerpts=())))
+            status = await self._transport.call_once(self._config.endpoints[0], request, CALL_SECONDS)
+            engine.fired["excerpts: omitted by an enforcer"] += 1
+            if status.decision is not messages.Decision.NO_QUORUM:
+                engine.violate("tool call", f"a call without its excerpt entered a batch: {status}")
 
     async def flood(self, goal: Goal) -> None:
         await super().flood(goal)
@@ -344,6 +357,8 @@ class VoterAttacker(Attacker):
         if (driver := self._node.driver) is None:
             return
         context = driver.core.application.epoch, self._node.voter, _now_ms(), self._knowledge.fresh_name()
+        if _is_explained_by_most(permit):
+            await self._propose_unexplained(*proposal_for(structs.replace(permit, excerpts=()), *context))
         proposal, disclosure = proposal_for(permit, *context)
         await self._propose(proposal, disclosure)
         close = partial(Close, self._cluster.genesis.cluster, proposal=proposal.digest)
@@ -353,12 +368,23 @@ class VoterAttacker(Attacker):
         verdicts = proposal.call and structs.replace(proposal.call, tool=INVENTED_TOOL)
         await self._propose(structs.replace(invented, call=verdicts), disclosure)
 
+    async def _propose_unexplained(self, proposal: Proposal, disclosure: Disclosure) -> None:
+        engine = self._cluster.engine
+        engine.fired["excerpts: omitted by a voter"] += 1
+        if await self._propose(proposal, disclosure):
+            engine.violate("tool call", f"{proposal.proposer} proposed a call of {proposal.target} without its excerpt")
+
     async def _propose(self, proposal: Proposal, disclosure: Disclosure | None) -> bool:
         with suppress(ReplicationError):
             if (driver := self._node.driver) is not None:
                 proposal = structs.replace(proposal, repaired=driver.core.application.epoch.repaired)
                 return (await driver.ask(lambda ticket, _: driver.core.propose(ticket, proposal, disclosure))).accepted
         return False
+
+
+def _is_explained_by_most(permit: Permit) -> bool:
+    signed = [proof.verdict.excerpt for proof in permit.verdicts.values()]
+    return any(2 * signed.count(excerpt.digest) > len(signed) for excerpt in permit.excerpts)
 
 
 def attacker_with(cluster: Cluster, role: Role, name: str) -> Attacker:
