@@ -189,7 +189,7 @@ class PolicyProcess:
         self._source.modules.update(loaded.modules)
 
     async def evaluate(self, policy_inputs: Sequence[PolicyInput]) -> list[Evaluation]:
-        """Like `submit`, but also wait for an evaluation that waits for the network."""
+        """Call `submit`, wait for any evaluation that is still running, and return the finished evaluations."""
         return [await _finished(outcome) for outcome in await self.submit(policy_inputs)]
 
     async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:

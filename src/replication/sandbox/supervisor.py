@@ -1,4 +1,4 @@
-"""The supervisor: runs an agent's process for as long as the gate allows the agent.
+"""The supervisor, which starts an agent's process and ends that process when the cluster stops the agent.
 
 A quarantine or termination of the agent, or of a parent, terminates the process and all its descendants. While the
 agent's status cannot be verified, the processes are suspended, and they are terminated after a grace period. The

@@ -1,11 +1,14 @@
 """The format of recordings: the tool calls that a node saves, and that `acp eval` replays.
 
-A recording is a trace file with one JSON line for each call. The last of the line's `messages` is the call as the voter
-received it, and `scored_calls` has its ID, which is the digest of the permit request. The other messages and the
-`tools` are the entries of the call's transcript that the file does not contain yet. `Recorded.continues` refers to the
-earlier entries, so the size of a file is linear in the length of a conversation.
+A recording is a trace file with one JSON line for each call. In each line:
 
-A recording has masks in place of secrets. A reader replaces them with stand-ins, so that the checks still find them.
+* The last item of `messages` is the call, as the voter received it.
+* `scored_calls` contains the call's ID, which is the digest of the permit request.
+* The other `messages` and the `tools` are the entries of the call's transcript that no earlier line contains.
+* `Recorded.continues` refers to the entries in earlier lines, so a file grows linearly with a conversation.
+
+The node masks secrets before it saves a call. A replay replaces each mask with a fake secret, so that the checks still
+detect a secret there.
 """
 
 from __future__ import annotations

@@ -44,6 +44,13 @@ def test_findings_for_viewers_omit_local_files_and_one_nodes_flood(subject: str)
     assert "/private" not in str(shown)
 
 
+def test_findings_for_viewers_list_a_dead_node_before_other_warnings() -> None:
+    shadow = Finding(Severity.WARNING, "cluster", "shadow mode is on", "")
+    dead = Finding(Severity.WARNING, "node-2", "the node is unreachable", "")
+    critical = Finding(Severity.CRITICAL, "node-3", "the volume is full", "")
+    assert checkup.for_viewers([shadow, dead, critical], VOTERS, ["node-2"]) == [critical, dead, shadow]
+
+
 def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     examine = AsyncMock(side_effect=ValueError("/private"))
     monkeypatch.setattr(checkup, "examine_cluster", examine)

@@ -1,4 +1,4 @@
-"""The findings of `acp doctor` about outcomes: what the ledger would refuse, and whether gates accept a status list.
+"""The checks of `acp doctor` for operations that the ledger would refuse, and status lists that a gate would reject.
 
 This module does no I/O. Every node's refusal is a finding, so a faulty node cannot hide the refusals of the others.
 """

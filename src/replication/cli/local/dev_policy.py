@@ -102,7 +102,9 @@ async def print_pending_calls(directory: Path) -> None:
 def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:
     yield concat("Waiting for approval: ", describe_proposal(call).headline)
     yield from (concat("  ", line) for findings in proposal_findings(call)[:1] for line in findings.lines)
-    yield f"  Decide in the console, or run: acp approve {call.id}{dir_flag_quoted(directory)}"
+    yield "  Decide in the console, or in another terminal."
+    yield f"  To deny the call, run: acp deny {call.id}{dir_flag_quoted(directory)}"
+    yield f"  To allow the call, run: acp approve {call.id}{dir_flag_quoted(directory)}"
 
 
 def _describe_call(call: Call) -> Iterator[str]:

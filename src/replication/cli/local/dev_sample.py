@@ -20,6 +20,7 @@ from uuid import uuid4
 from agent_consensus import PermitClient
 from agent_consensus._discovery import find_dev_directory
 from agent_consensus.errors import CallerError, PermitDeniedError, PermitPendingError
+from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.dev_directory import is_development
 from replication.admin.local.local_cluster import ACP, running_pid, sidecar_address
@@ -87,7 +88,10 @@ def run_sample(directory: Path | None) -> None:
                 _show_outcome("Denied. The tool did not run, and the model receives this message:")
                 _show_outcome(str(error))
             show("")
-    show("To see each conversation, open Activity in the console.")
+    if permits.check(AGENT).status in (AgentStatus.QUARANTINED, AgentStatus.TERMINATED):
+        show(f"{AGENT} is stopped. To let it run again, open its page under Agents in the console, and use Release.")
+    else:
+        show("To see each conversation, open Activity in the console.")
 
 
 def _show_outcome(text: str) -> None:

@@ -145,7 +145,8 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     unanswered_bytes: int = 0
-    # Starting at the threshold triggers a charge at once, so a caller cannot avoid a pause by reopening its stream.
+    # The CPU time that is not yet charged to the owner's quota. The initial value makes the node check that quota
+    # before it reads the first message, so a caller cannot escape throttling by opening a new stream.
     cpu_ms: float = MIN_CHARGE_MS
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 

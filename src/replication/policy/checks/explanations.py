@@ -48,7 +48,8 @@ def reason_for(findings: Iterable[Finding]) -> str:
 def fair_order(findings: Iterable[Finding]) -> list[Finding]:
     """Return the distinct findings, ordered so that many findings of one kind cannot displace another kind.
 
-    The checks take turns, starting with those that deny. So do the reasons of a check, and the arguments of a reason.
+    The order is round-robin: one finding of each check, then a second of each, and so on. Checks that deny come first.
+    Each check's own findings are interleaved in the same way by reason, then by argument, and then by source.
     """
     denials_first = sorted(dict.fromkeys(findings), key=lambda finding: not finding.deny)
     return _in_turns_by(denials_first, ("check", "reason", "argument", "source"))

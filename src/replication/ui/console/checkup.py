@@ -73,7 +73,7 @@ class Checkup:
         except Exception:  # The page must not keep an earlier clean result, whatever a faulty node has sent.
             _log.exception("cannot examine the cluster")
             findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
-        shown = for_viewers(findings, self._cache.voters)
+        shown = for_viewers(findings, self._cache.voters, self._cache.health.down)
         self._report = Report(shown, len(findings) - len(shown), time.time_ns() // 1_000_000)
         self._ended = time.monotonic()
 
@@ -87,14 +87,15 @@ class Checkup:
         return replace(config, endpoints=tuple(known.get(item.id, Endpoint(item.address, item.id)) for item in voters))
 
 
-def for_viewers(findings: Iterable[Finding], voters: Collection[str]) -> list[Finding]:
-    """Return the findings to show, critical findings first.
+def for_viewers(findings: Iterable[Finding], voters: Collection[str], down: Collection[str] = ()) -> list[Finding]:
+    """Return the findings to show: critical findings first, and within a severity, the voters that are `down` first.
 
     A faulty node cannot fill the page. The details about the console's own certificate, which name files, are omitted.
     """
     counts = Counter[str]()
     shown = []
-    for finding in sorted(findings, key=lambda item: item.severity is not Severity.CRITICAL):
+    ordered = sorted(findings, key=lambda item: (item.severity is not Severity.CRITICAL, item.subject not in down))
+    for finding in ordered:
         # A faulty node can invent voters and executors, so all other names count as one subject.
         subject = finding.subject if finding.subject in (*voters, "cluster") else ""
         counts[subject] += 1

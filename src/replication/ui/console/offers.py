@@ -36,9 +36,9 @@ class GrantChoice:
 
 
 def choices(call: ProposalInfo) -> list[GrantChoice]:
-    """Return the choices for a pending call: the end times that were already proposed, and then a free one.
+    """Return the ways to grant a pending call's values, with one choice for each end time that is already proposed.
 
-    The free choice always remains, because a faulty voter can propose any end time.
+    The last choice always lets the user pick an end time, because a faulty voter could have proposed all the others.
     """
     proposed: dict[int, dict[str, Grant]] = {}
     for offer in call.grant_offers:

@@ -432,4 +432,4 @@ def describe_shadow_mode(agents: Sequence[str]) -> str:
     names = [printable(agent) for agent in agents if agent != EVERY_TARGET]
     if EVERY_TARGET in agents:
         names.append("agents without a policy file of their own")
-    return f"The policy blocks no tool call of {', '.join(names)}. Holds and restrictions still apply."
+    return f"For {', '.join(names)}, the policy blocks no tool call. Holds and restrictions still apply."
