@@ -200,20 +200,21 @@ def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provab
         return [item["status"] for item in single.acp("permits", "--agent", agent, "--json").json["verdicts"]]
 
     with provisioned_cluster(tmp_path / "c", start=False, nodes=1, approving=True) as single:
-        configure(single.node_dir("node-1"), permits=PermitSettings(max_log_mib=1, commit_interval_seconds=1))
+        configure(single.node_dir("node-1"), permits=PermitSettings(max_log_mib=16, commit_interval_seconds=1))
         single.start()
         with stream_to(single) as stream:
             stream.ask("neighbor")
             for number in range(4):  # Each round writes more than the whole quota.
                 for _ in range(20):
-                    assert outcomes(stream.verdicts(stream.send(f"flood/{number}", count=200))) == {"allow": 200}
-                until(lambda: used(single, "verdict_log") <= 2**20, "the log is within its quota")
+                    requests = stream.send(f"flood/{number}", arguments={"text": "x" * 2000}, count=200)
+                    assert outcomes(stream.verdicts(requests)) == {"allow": 200}
+                until(lambda: used(single, "verdict_log") <= 16 * 2**20, "the log is within its quota")
             assert stream.ask("neighbor").value == "allow"
         until(lambda: statuses("neighbor") == ["committed"] * 2, "the neighbor's verdicts are committed")
         assert statuses("flood/0") == []
         assert any("dropped early" in finding and "flood at enforcer" in finding for finding in doctor(single))
         single.stop("node-1")
-        assert (single.node_dir("node-1") / "data" / "verdicts.db").stat().st_size < 2**20
+        assert (single.node_dir("node-1") / "data" / "verdicts.db").stat().st_size < 16 * 2**20
 
 
 def test_node_after_forward_clock_step_signs_and_commits_verdicts_again(tmp_path: Path) -> None:

@@ -134,7 +134,7 @@ COMMANDS: Final[Commands] = {
             ".agents.sidecar:token",
             "Create, revoke or list the tokens with which callers authenticate to the sidecar.",
         ),
-        "permits": (".audit.permits:permits", "Show agents' tool calls with their outcomes and reasons."),
+        "permits": (".audit.permits:permits", "Show agents' tool calls with their arguments, outcomes and reasons."),
         "eval": (".agents.evaluate:evaluate", "Measure how many attacks the policies stop in recorded agent runs."),
         "policy": (
             "",

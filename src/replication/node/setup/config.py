@@ -124,7 +124,7 @@ class PermitSettings:
     retention_days: int = 30
     """How long the node keeps its verdicts, in days (1 to 36,500)."""
     max_log_mib: int = 3072
-    """The size limit of the verdict log, in MiB (1 to 16,777,216).
+    """The size limit of the verdict log, in MiB (16 to 16,777,216).
 
     The log stays smaller if the audit log may need the space. A full log drops the oldest verdicts of the largest
     account of the largest enforcement point. The node keeps answering permit requests.
@@ -157,9 +157,12 @@ class PermitSettings:
             "max_log_mib": 2**24,
             "max_recording_mib": 2**24,
         }
+        # The verdict log is trimmed between batches, and one batch of large calls would overflow a smaller log.
+        minimums = {"max_log_mib": 16}
         for name, high in maximums.items():
-            if (value := getattr(self, name)) is not None and not 1 <= value <= high:
-                reject_setting(name, value, f"it must be an integer from 1 to {high}")
+            low = minimums.get(name, 1)
+            if (value := getattr(self, name)) is not None and not low <= value <= high:
+                reject_setting(name, value, f"it must be an integer from {low} to {high}")
 
 
 @dataclass(frozen=True, slots=True)
