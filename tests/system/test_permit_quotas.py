@@ -205,9 +205,9 @@ def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provab
         with stream_to(single) as stream:
             stream.ask("neighbor")
             for number in range(4):  # Each round writes more than the whole quota.
-                for _ in range(20):
-                    requests = stream.send(f"flood/{number}", arguments={"text": "x" * 2000}, count=200)
-                    assert outcomes(stream.verdicts(requests)) == {"allow": 200}
+                for _ in range(80):
+                    requests = stream.send(f"flood/{number}", arguments={"text": "x" * 2000}, count=50)
+                    assert outcomes(stream.verdicts(requests)) == {"allow": 50}
                 until(lambda: used(single, "verdict_log") <= 16 * 2**20, "the log is within its quota")
             assert stream.ask("neighbor").value == "allow"
         until(lambda: statuses("neighbor") == ["committed"] * 2, "the neighbor's verdicts are committed")

@@ -124,6 +124,7 @@ def test_node_config_is_immutable() -> None:
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
         (HEAD + "[log]\nformat = 'xml'\n", "it must be one of text, json"),
         (HEAD + "[log]\nlevle = 'info'\n", "unknown key `log.levle`"),
+        (HEAD + "[permits]\nmax_log_mib = 15\n", "from 16 to"),
         (HEAD + "[peers]\n'node 2' = 'a:1'\n", "peers = 'node 2' is invalid: it must be 1 to"),
         (HEAD + "[peers]\nnode-2 = 7002\n", "got `int` - at `peers"),
         (HEAD + "[peers]\nnode-2 = 'host'\n", "peers.node-2 = 'host' is invalid: it must be host:port"),
