@@ -35,7 +35,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def browser() -> Iterator[Browser]:
     """Launch Chromium. Playwright then occupies this thread's event loop, so `asyncio.run` needs another thread."""
-    if (path := shutil.which("chromium")) is None:
+    # The headless shell has the same engine, and opens a page about twice as fast.
+    if (path := shutil.which("chromium-headless-shell") or shutil.which("chromium")) is None:
         pytest.skip(f"{NOT_RUN}chromium is not installed")
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=path) as launched:

@@ -31,7 +31,7 @@ def test_redirect_file_opened_in_browser_signs_in(
     page = open_page(signed_in=False)
     page.goto(until(lambda: opened)[0], wait_until="commit")
     page.wait_for_url(f"{dev.url}/")
-    expect(page.get_by_text("billing-bot").first).to_be_visible()
+    expect(page.get_by_text("billing-bot").filter(visible=True).first).to_be_visible()
 
 
 def test_sign_in_form_before_it_is_submitted_passes_page_checks(
