@@ -96,7 +96,7 @@ def page_problems(page: Page, axe_source: str) -> list[str]:
 
 def _view_problems(page: Page) -> Iterator[str]:
     # `blur` has no effect on the calendar button of a date field.
-    page.evaluate("() => document.activeElement.type === 'date' && document.querySelector('main').focus()")
+    page.evaluate("() => document.activeElement.matches('[type^=date]') && document.querySelector('main').focus()")
     page.evaluate("() => { document.activeElement.blur(); scrollTo(0, 0); }")
     yield from page.evaluate(AXE_VIOLATIONS)
     if (overflow := page.evaluate(OVERFLOW)) > 0:
