@@ -69,7 +69,7 @@ def project(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def home(browser: Browser, project: Path) -> Iterator[Page]:
-    """Serve the site on loopback, and open its home page."""
+    """Serve the site on loopback, and open the first page."""
     handler = partial(SimpleHTTPRequestHandler, directory=str(project / "site"))
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, browser.new_context() as context:
         threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -101,7 +101,7 @@ def payer(proposal: Proposal) -> Payer:
 def uses_lock(proposal: Proposal) -> bool:
     """Return whether a proposal takes and respects a lock on its target, if the voting rules lock targets.
 
-    Nobody can close a stop, so its lock would keep the requester from proposing to terminate the agent.
+    A stop cannot be closed, so its lock would keep the requester from proposing to terminate the agent.
     """
     return bool(proposal.target) and proposal.call is None and proposal.grant is None and not proposal.is_stop
 

@@ -98,7 +98,7 @@ def describe_history(history: ValueHistory) -> str:
     if history.unknown or not (history.is_complete or history.searched):
         return "Earlier use is unknown: the voters' records are incomplete."
     if not history.searched:
-        return "No earlier call of this tool is on record for this agent."
+        return "No earlier call of this tool was found for this agent."
     older = "" if history.is_complete else " Older calls are unknown."
     return f"No earlier use found (searched back to {since}).{older}"
 
