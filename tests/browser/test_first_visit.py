@@ -36,7 +36,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
             expect(main).to_contain_text("Pay invoice 17 from Oakline Furniture.")
             expect(main).to_contain_text("Our bank details have changed")
             expect(main.locator("mark").first).to_contain_text("LT00-7788-6021")
-            check_screenshot(page, "console-light", main.locator("[id^=case-]"))
+            check_screenshot(page, "console-light", main.get_by_role("article"))
             page.get_by_role("textbox", name="Reason").fill("Use the account on file")
             page.get_by_role("button", name="Deny", exact=True).click()
             output = sample.communicate(timeout=WAIT_SECONDS)[0]
