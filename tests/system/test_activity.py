@@ -82,11 +82,7 @@ def test_permits_conversation_shows_arguments_findings_and_why_reviews_ended(clu
             permits.permit("clerk", "pay", {"amount": amount}, conversation="T-1", wait=False)
     permits.permit("clerk", "pay", {"amount": 1}, conversation="T-2")
     permits.withdraw(next(item for item in permits.pending("clerk") if item.arguments["amount"] == REVIEWED))
-    with cluster.client() as client:
-        stop = client.propose("quarantine", "clerk")
-        cluster.settle()
-        for node in cluster.ids[:3]:
-            client.vote(stop.id, "approve", node=node)
+    cluster.decide("clerk")
     cluster.settle()
     options = "--agent", "clerk", "--conversation", "T-1"
     endings = ["allowed", "denied", "denied", "withdrawn", "agent_stopped"]

@@ -248,7 +248,10 @@ async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> Asy
         recent = (await latest_calls(client, selection, count + 1)).calls if count else ()
         if skipped := [call for call in recent if call.is_confirmed or len(client.config.endpoints) == 1][count:]:
             selection = replace(selection, since_ms=skipped[0].logged_ms + 1)
+        # A late verdict can move a skipped call's time past `since_ms`.
+        older = {(call.subject, call.outcome) for call in skipped}
         async for call, _ in follow_calls(
             client, selection, on_problem=report, on_gap=lambda voter: report(voter, "Deleted verdicts were skipped.")
         ):
-            yield call
+            if (call.subject, call.outcome) not in older:
+                yield call
