@@ -90,10 +90,12 @@ def test_console_for_a_viewer_shows_commands_and_refuses_proposals(cluster: Clus
         form = {
             "key": csrf_token(visitor.cookie.partition("=")[2]),
             "nonce": "1",
-            "action": "quarantine",
+            "action": "restrict",
+            "deny": "pay",
             "reason": "x",
         }
         response = visitor.request("/agent?name=bank", form)
+        assert visitor.request("/stop?name=bank", form).status == 403
     assert "acp propose release crew --seen" in page
     assert "<form" not in page
     assert response.status == 403
