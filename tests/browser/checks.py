@@ -22,7 +22,13 @@ AXE_VIOLATIONS: Final = """async () => {
     .flatMap(({ id, nodes }) => nodes.slice(0, 3).map((node) => `axe ${id} at ${node.target}: ${node.failureSummary}`));
 }"""
 OVERFLOW: Final = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
-STOP_POLLING: Final = "() => { window.fetch = () => new Promise(() => {}); }"
+FREEZE: Final = """async () => {
+  while (document.querySelector("#inbox[aria-busy]")) await new Promise(requestAnimationFrame);
+  window.fetch = () => new Promise(() => {});
+  if (typeof pageVersion === "number") pageVersion++;
+  await Promise.allSettled(document.getAnimations().map((animation) => animation.finished));
+}"""
+"""Stops live updates, including one in flight, and waits for buttons that are fading in, which have low contrast."""
 
 
 class PageErrors:
@@ -80,7 +86,7 @@ def post_form(page: Page, url: str, form: Mapping[str, str]) -> tuple[int, str]:
 
 def page_problems(page: Page, axe_source: str) -> list[str]:
     """Check the loaded page at both widths and in both color schemes. The page no longer refreshes afterwards."""
-    page.evaluate(STOP_POLLING)
+    page.evaluate(FREEZE)
     page.evaluate(f"() => {{ {axe_source} }}")
     original = page.viewport_size or DESKTOP
     problems = []
