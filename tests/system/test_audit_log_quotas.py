@@ -47,8 +47,8 @@ reason = "test"
 
 ANY_PAYER = Edit(
     "node/rpc/client_service.py",
-    "requested_by=caller.identity.name,",
-    "requested_by=request.evidence.get('client', caller.identity.name), reserve='reserve' in request.evidence,",
+    "requested_by=requested_by,",
+    "requested_by=request.evidence.get('client', requested_by), reserve='reserve' in request.evidence,",
 )
 """Turns a node into a faulty voter that proposes from any of its parts, in any client's name."""
 
