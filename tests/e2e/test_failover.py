@@ -181,6 +181,7 @@ def test_paused_coordinator_is_replaced_and_resumes_without_equivocating(cluster
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive
 def test_seven_nodes_with_two_failed_coordinators_fail_over_in_time(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The coordinator is killed and its successor is paused.
 
