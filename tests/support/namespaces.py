@@ -137,7 +137,9 @@ def private_machine(*needed: Path) -> Iterator[Machine]:
     unshare = [_program("unshare"), "--net", *([] if IS_ROOT else ["--map-current-user", "--keep-caps"])]
     _require([*unshare, _program("ip"), "link", "add", "type", "veth"], "cannot create a private network")
     bubblewrap = Path(_program("bwrap"))
-    readable = [CHECKOUT, Path(sys.prefix), Path(sys.base_prefix), bubblewrap.parents[1], *_import_paths(), *needed]
+    readable = [Path(sys.prefix), Path(sys.base_prefix), bubblewrap.parents[1], *_import_paths(), *needed]
+    # The checkout itself may be closed, for example if `mktemp` created it.
+    readable += [CHECKOUT / name for name in ("deploy", "src", "tests")]
     # A mutant's packages lie in a closed directory. Python would skip it, and import the original packages.
     readable += [package for path in _import_paths() for package in path.glob("*")]
     if clients := os.environ.get("CLIENTS_DIR"):
