@@ -11,7 +11,7 @@ name: agent-consensus
 # A service waits for its token and for the issuer by itself, so only the issuer has `depends_on`. With a dependency,
 # `up --no-deps` changes a service's configuration hash, and the next `up` then recreates all such services at once.
 x-container: &container
-  image: ${ACP_IMAGE:-agent-consensus:0.2.0}
+  image: ${ACP_IMAGE:-agent-consensus:0.3.0}
   pull_policy: never
   init: true
   read_only: true

@@ -53,5 +53,5 @@ CMD ["acp", "--help"]
 ARG REVISION=""
 LABEL org.opencontainers.image.title="Agent Consensus" \
     org.opencontainers.image.description="Byzantine fault-tolerant approvals and a kill switch for AI agents" \
-    org.opencontainers.image.version="0.2.0" \
+    org.opencontainers.image.version="0.3.0" \
     org.opencontainers.image.revision="${REVISION}"

@@ -1,4 +1,4 @@
-"""Every release opens the node directories that `tests.support.release` created with 0.2.0 and later releases."""
+"""Every release opens the node directories that `tests.support.release` created with 0.3.0 and later releases."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ spec:
       initContainers:
         # On a volume that has already joined, this container needs neither the token nor the issuer.
         - name: join
-          image: agent-consensus:0.2.0
+          image: agent-consensus:0.3.0
           command: [acp, join, --wait, --role=enforcer, --token-file=/join/token, --dir=/var/lib/acp/enforcer]
           securityContext: &restricted
             allowPrivilegeEscalation: false
@@ -59,7 +59,7 @@ spec:
         # A native sidecar: it starts before the agent, and stops after it.
         - name: sidecar
           restartPolicy: Always
-          image: agent-consensus:0.2.0
+          image: agent-consensus:0.3.0
           command:
             - acp
             - sidecar
@@ -82,7 +82,7 @@ spec:
       containers:
         - name: agent
           # Use your agent's image, with the package agent-consensus installed.
-          image: agent-consensus:0.2.0
+          image: agent-consensus:0.3.0
           # The supervisor stops the agent on a hold, and refuses to start it again until the hold ends.
           # A restricted pod cannot create the namespaces of a sandbox.
           command: [acp, run, --no-sandbox, --agent=support-bot, --dir=/status, --]
