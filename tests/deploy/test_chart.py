@@ -109,7 +109,9 @@ def test_chart_pods_are_restricted_and_have_resources_and_no_kubernetes_credenti
         assert pod["spec"]["automountServiceAccountToken"] is False
         assert pod["spec"]["securityContext"]["runAsNonRoot"] is True
         assert pod["spec"]["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
-        projected = {volume["name"] for volume in pod["spec"].get("volumes", ()) if "projected" in volume}
+        projected = {
+            volume["name"] for volume in pod["spec"].get("volumes", ()) if "serviceAccountToken" in str(volume)
+        }
         for container in containers(pod).values():
             assert container["securityContext"] == {
                 "allowPrivilegeEscalation": False,
@@ -151,7 +153,7 @@ def test_issuer_role_covers_only_secrets_of_its_release(releases: Releases) -> N
 
 def test_voter_release_has_one_voter_and_no_issuer_or_rbac(releases: Releases) -> None:
     voter = releases["voter"]
-    kinds = {"ConfigMap", "Service", "StatefulSet", "PodDisruptionBudget", "NetworkPolicy", "Pod"}
+    kinds = {"ConfigMap", "Service", "ServiceAccount", "StatefulSet", "PodDisruptionBudget", "NetworkPolicy", "Pod"}
     assert {item["kind"] for item in voter.values()} == kinds
     assert voter["StatefulSet/acp-node"]["spec"]["replicas"] == 1
     assert "--address=a.example.com:443" in containers(pods(voter)["acp-node"])["join"]["args"]

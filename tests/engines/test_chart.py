@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from tests.engines.lab import REGISTRY, Guide, Host, Kubernetes, PermitProbe, wait_until
+from tests.engines.lab import IMAGE, REGISTRY, Guide, Host, Kubernetes, PermitProbe, wait_until
 from tests.engines.lab.commands import Result
 from tests.engines.lab.guide import Steps
 
@@ -29,8 +29,14 @@ AGENTS_NAMESPACE = "chart-agents"
 CHART = "deploy/helm/agent-consensus"
 PATIENCE_SECONDS = 400
 
+USER = 1_000_680_000
+"""A user ID such as OpenShift assigns: the image does not know it, and its primary group is root."""
+
 INITIAL_VALUES = {
-    "issuer": {"certificateLifetime": "2m"},
+    "podSecurityContext": {"runAsUser": USER, "runAsGroup": None, "fsGroup": USER},
+    "extraVolumes": [{"name": "extra", "configMap": {"name": "kube-root-ca.crt"}}],
+    "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+    "issuer": {"certificateLifetime": "2m", "serviceAccount": {"name": "certificates"}},
     "node": {
         "files": {
             "policy.toml": '[tools."list_*"]\nreads = true\n',
@@ -91,6 +97,14 @@ class Release:
     def policy_digests(self) -> set[str]:
         return {voter["policy"]["digest"] for voter in self.status()["voters"]}
 
+    def wait_for_other_policy(self, digest: str) -> None:
+        wait_until(lambda: digest not in self.policy_digests(), "every voter has reloaded", PATIENCE_SECONDS)
+
+    def containers(self) -> set[str]:
+        """Return the IDs of the voters' containers, which change at every restart."""
+        pods = self.json("kubectl get pods --selector app.kubernetes.io/component=node --output json")["items"]
+        return {item["containerID"] for pod in pods for item in pod["status"]["containerStatuses"]}
+
     def expiry(self, pod: str, file: str = "node/tls/node.crt") -> dt.datetime:
         return pki.expiry(self.run(f"kubectl exec {pod} -- cat /var/lib/acp/{file}").stdout.encode())
 
@@ -112,6 +126,7 @@ def release(kubernetes: Kubernetes, checkout: str, namespace: Callable[..., str]
     workstation = kubernetes.workstation
     registry = f"{REGISTRY}/chart-{secrets.token_hex(4)}"
     env = {"KUBECONFIG": kubernetes.credentials(namespace(NAMESPACE)), "REGISTRY": registry}
+    env["IMAGE"] = f"{registry}/{IMAGE}"
     workstation.write(f"{checkout}/initial.json", json.dumps(INITIAL_VALUES))
     with Guide("operate/kubernetes.md", {"On your workstation": [workstation]}, cwd=checkout, env=env) as guide:
         installed = Release(workstation, guide, checkout, env)
@@ -173,6 +188,65 @@ def test_trial_install_passes_helm_test_and_spreads_voters(release: Release) -> 
     release.run("kubectl exec acp-node-1 -- acp doctor")
 
 
+@pytest.mark.parametrize("pod", ["acp-issuer-0", "acp-node-1", "acp-publisher-0", "acp-console-0"])
+def test_pod_has_the_chosen_user_and_extra_volume(release: Release, pod: str) -> None:
+    output = release.run(f"kubectl exec {pod} -- sh -c 'id -u; id -g; ls /extra'").stdout
+    assert output.split() == [str(USER), "0", "ca.crt"]
+
+
+def install_operator_kinds(kubernetes: Kubernetes) -> None:
+    """Define the Prometheus Operator's kinds without their schemas, and let a namespace's administrator use them."""
+    group = "monitoring.coreos.com"
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    for kind, plural in ("ServiceMonitor", "servicemonitors"), ("PrometheusRule", "prometheusrules"):
+        definition = {
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": f"{plural}.{group}"},
+            "spec": {
+                "group": group,
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": plural},
+                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+            },
+        }
+        kubernetes.apply(json.dumps(definition))
+    role = {
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "ClusterRole",
+        "metadata": {"name": group, "labels": {"rbac.authorization.k8s.io/aggregate-to-admin": "true"}},
+        "rules": [{"apiGroups": [group], "resources": ["*"], "verbs": ["*"]}],
+    }
+    kubernetes.apply(json.dumps(role))
+
+
+def test_service_monitor_leads_to_the_metrics_of_every_pod(release: Release, kubernetes: Kubernetes) -> None:
+    install_operator_kinds(kubernetes)
+    wait_until(lambda: release.run("kubectl get servicemonitors,prometheusrules"), "the kinds are available")
+    release.follow("Monitor with the Prometheus Operator")
+    monitor = release.json("kubectl get servicemonitor acp-metrics --output json")["spec"]
+    selector = ",".join(map("=".join, monitor["selector"]["matchLabels"].items()))
+    jobs = {endpoint["port"]: endpoint["relabelings"][0]["replacement"] for endpoint in monitor["endpoints"]}
+
+    def targets() -> list[tuple[str, str]]:
+        return [
+            (jobs[port["name"]], f"{endpoint['addresses'][0]}:{port['port']}")
+            for item in release.json(f"kubectl get endpointslices --selector {selector} --output json")["items"]
+            for port in item["ports"] or ()
+            for endpoint in item["endpoints"] or ()
+        ]
+
+    wait_until(lambda: len(targets()) == 10, "four voters, their backups, the issuer and the publisher are targets")
+    metrics = {
+        "agent-consensus": "acp_has_quorum",
+        "agent-consensus-backup": "acp_backup_overdue_seconds",
+        "agent-consensus-issuer": "acp_issuer_expiry_timestamp_seconds",
+        "agent-consensus-list": "acp_status_list_unusable",
+    }
+    for job, address in targets():
+        assert metrics[job] in kubernetes.control.output(f"curl --fail --silent http://{address}/metrics")
+
+
 def test_running_containers_have_no_token_root_key_or_kubernetes_credentials(release: Release) -> None:
     root_key = release.run(
         r"kubectl get secret acp-root-ca --output 'jsonpath={.data.ca\.tar}' | base64 -d | tar -xO ca/ca/ca.key"
@@ -189,23 +263,61 @@ def test_running_containers_have_no_token_root_key_or_kubernetes_credentials(rel
         assert not any(needle in log for needle in (*needles, "enter?link="))
 
 
-@pytest.mark.parametrize(("name", "value"), [("issuer.clusterName", "other"), ("node.storage", "20Gi")])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("issuer.clusterName", "other"), ("node.storage", "20Gi"), ("podSecurityContext.runAsUser", "2000")],
+)
 def test_upgrade_of_value_fixed_at_installation_fails(release: Release, name: str, value: str) -> None:
     result = release.run(f"helm upgrade acp {CHART} --reuse-values --set {name}={value}", check=False)
     assert (result.code, name in result.stderr) == (1, True)
 
 
-def test_policy_change_takes_effect_without_refused_permits(
+def test_policy_change_takes_effect_without_restarts_or_refused_permits(
     release: Release, probe: PermitProbe, in_client: str
 ) -> None:
     request = f"{in_client} python -c {shlex.quote(REQUEST_PERMIT)} list_passwords"
     release.workstation.run(request)
     [before] = release.policy_digests()
+    containers = release.containers()
     with no_refusals(probe):
         release.follow("Change the policy")
-    [after] = release.policy_digests()
-    assert after != before
+        release.wait_for_other_policy(before)
+    assert (len(release.policy_digests()), release.containers()) == (1, containers)
     assert "agents may not list passwords" in release.workstation.run(request, check=False).stderr
+
+
+def test_own_config_map_is_reloaded_unless_it_is_broken(release: Release, probe: PermitProbe, in_client: str) -> None:
+    def store(name: str, text: str) -> None:
+        release.workstation.write(f"{release.checkout}/policies/{name}", text)
+        release.follow("Use your own ConfigMap", blocks=[0])
+        # A change to a pod makes the kubelet update its volumes at once, which saves a minute.
+        release.run(f"kubectl annotate pods --all --overwrite edit={secrets.token_hex(4)}")
+
+    def has_failed() -> bool:
+        return all("crew.toml" in voter["policy"]["load_error"] for voter in release.status()["voters"])
+
+    request = f"{in_client} python -c {shlex.quote(REQUEST_PERMIT)} list_passwords"
+    labels = '[tools.read_file]\nreads = true\n[tools."list_*"]\nreads = true\n'
+    denial = '[tools.list_passwords]\ndeny = { when = "true", reason = "not for the crew" }\n'
+    release.run("mkdir policies")
+    with no_refusals(probe):
+        store("policy.toml", labels)
+        release.follow("Use your own ConfigMap", blocks=[1])
+        [before] = release.policy_digests()
+        containers = release.containers()
+
+        store("crew.toml", "[")
+        wait_until(has_failed, "every voter reports the error", PATIENCE_SECONDS)
+        assert "RELOAD FAILED" in release.run("kubectl exec acp-node-1 -- acp status").stdout
+        doctor = release.run("kubectl exec acp-node-1 -- acp doctor", check=False)
+        assert doctor.code != 0
+        assert "crew.toml" in doctor.stdout
+        release.workstation.run(request)
+
+        store("crew.toml", f'agents = ["crew"]\n{labels}{denial}')
+        release.wait_for_other_policy(before)
+    assert "not for the crew" in release.workstation.run(request, check=False).stderr
+    assert release.containers() == containers
 
 
 def test_root_ca_leaves_kubernetes_and_returns_to_replace_intermediate(release: Release, probe: PermitProbe) -> None:
@@ -344,13 +456,40 @@ def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
     assert issuer["cluster_id"] == release.status()["cluster_id"]
 
 
-def test_archive_is_approved_and_copied(release: Release) -> None:
+def test_archive_is_approved_copied_and_verified(release: Release) -> None:
     epoch = release.status()["epoch"]
     release.run("kubectl exec acp-node-1 -- acp propose quarantine agent-before-archive")
-    outputs = [release.follow("Archive the audit log", env={"POD": f"acp-node-{index}"}).output for index in (1, 2, 3)]
+    outputs = [
+        release.follow("Archive the audit log", blocks=[0], env={"POD": f"acp-node-{index}"}).output
+        for index in (1, 2, 3)
+    ]
     assert "is approved" in outputs[-1]
     release.run("test -s archives/node-1-000000000000.jsonl")
     wait_until(lambda: release.status()["epoch"] > epoch, "the checkpoint is in force", PATIENCE_SECONDS)
+    steps = release.follow("Archive the audit log", blocks=[1, 2], env={"POD": "acp-node-1", "NAME": "node-1"})
+    assert "checkpoint  0" in steps.output
+
+
+def test_successor_after_two_lost_volumes_keeps_the_quarantine(release: Release) -> None:
+    heading = "Create a successor cluster"
+    old = release.status()["cluster_id"]
+    release.follow("Cast votes", replace={"agent-7": "agent-9"})
+    release.run("kubectl delete pvc data-acp-node-{3,4} --wait=false; kubectl delete pod acp-node-{3,4}")
+    for index in (3, 4):
+        release.wait_for_log(f"acp-node-{index}", "join", "(readmit)")
+    digest = release.follow(heading, blocks=[0, 1], env={"CLUSTER_ID": old}).find(r"(?i)recovery digest\W+(\w{16,})")
+    assert digest in release.follow(heading, blocks=[2]).output
+    assert release.status()["cluster_id"] != old
+
+    def gate(agent: str) -> str:
+        directories = "--gate-dir status-list --genesis viewer/genesis.json"
+        result = release.run(f"kubectl exec acp-publisher-0 -- acp gate {agent} {directories} --json", check=False)
+        return str(json.loads(result.stdout)["status"])
+
+    assert gate("other") == "restricted"
+    release.follow(heading, blocks=[3])
+    wait_until(lambda: gate("other") == "active", "the restriction has ended")
+    assert gate("agent-9") == "quarantined"
 
 
 def test_reinstall_continues_the_cluster_until_its_volumes_are_deleted(release: Release) -> None:
@@ -363,4 +502,4 @@ def test_reinstall_continues_the_cluster_until_its_volumes_are_deleted(release: 
     release.follow("Uninstall")
     left = release.run("kubectl get all,pvc,secret,networkpolicy,pdb --output name").stdout.split()
     assert set(left) == {"secret/acp-backup", "secret/acp-notify"}
-    assert {heading for heading in release.guide.unused() if "policy evaluation" not in heading} == ELSEWHERE
+    assert set(release.guide.unused()) == ELSEWHERE

@@ -89,7 +89,8 @@ SEVERAL_FILES = {
 def test_chart_config_map_is_a_policy_of_exactly_the_given_files(
     tmp_path: Path, files: dict[str, str], loaded: set[str]
 ) -> None:
-    for name, text in render({**VOTER, "node": {"files": files}})["ConfigMap/acp-node"]["data"].items():
+    objects = render({**VOTER, "node": {"files": files}})
+    for name, text in (objects["ConfigMap/acp-node-files"]["data"] | objects["ConfigMap/acp-node"]["data"]).items():
         (tmp_path / name).write_text(text)
     policy = read_settings(tmp_path / "acp-node-1.conf")["policy"]
     require_loadable(policy)

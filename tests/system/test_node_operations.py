@@ -51,19 +51,29 @@ wait_for("import")
 """
 
 
-def project(volume: Path, files: dict[str, str]) -> None:
-    """Replace the files of a volume as the kubelet does."""
+@contextmanager
+def projecting(volume: Path, files: dict[str, str]) -> Iterator[None]:
+    """Replace the files of a volume as the kubelet does. The block runs before the files' links are updated."""
     previous = list(volume.glob("..version-*"))
     version = volume / f"..version-{secrets.token_hex(4)}"
     version.mkdir(parents=True)
     for name, text in files.items():
         (version / name).write_text(text)
-        if not (volume / name).is_symlink():
-            (volume / name).symlink_to(f"..data/{name}")
     (volume / "..data_tmp").symlink_to(version.name)
     (volume / "..data_tmp").replace(volume / "..data")
+    yield
+    links = {path.name for path in volume.glob("[!.]*") if path.is_symlink()}
+    for name in files.keys() - links:
+        (volume / name).symlink_to(f"..data/{name}")
+    for name in links - files.keys():
+        (volume / name).unlink()
     for directory in previous:
         shutil.rmtree(directory)
+
+
+def project(volume: Path, files: dict[str, str]) -> None:
+    with projecting(volume, files):
+        pass
 
 
 def probe(cluster: Cluster, node: str, path: str) -> tuple[int, str]:
@@ -99,22 +109,57 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield nodes
 
 
-def test_volume_update_is_reported_and_takes_effect_on_reload(cluster: Cluster) -> None:
-    def policies() -> list[Any]:
-        with cluster.client() as client:
-            return [client.status(node=node).policy for node in cluster.ids]
+def policies(cluster: Cluster) -> list[Any]:
+    with cluster.client() as client:
+        return [client.status(node=node).policy for node in cluster.ids]
 
+
+@contextmanager
+def awaiting_reload(cluster: Cluster) -> Iterator[None]:
+    """After the block, wait until every node runs another policy than before."""
+    before = {policy.digest for policy in policies(cluster)}
+    yield
+    until(lambda: before.isdisjoint(policy.digest for policy in policies(cluster)), "every node has reloaded")
+
+
+def test_volume_update_is_reloaded_unless_it_is_broken(cluster: Cluster) -> None:
+    volume = cluster.directory.parent / "volume"
     permits = cluster.permits()
-    permits.permit("agent-7", "shell", {})
-    settings = f"{SETTINGS}[permits]\nworkers = 2\n"
-    project(cluster.directory.parent / "volume", {"node.conf": settings, "rules.toml": DENY_SHELL})
-    until(lambda: all(policy.changed_files == ("rules.toml",) for policy in policies()), "the edit is reported")
+    project(volume, {"node.conf": SETTINGS, "rules.toml": DENY_SHELL, "broken.toml": "["})
+    until(lambda: all("broken.toml" in policy.load_error for policy in policies(cluster)), "the error is reported")
     assert cluster.acp("doctor").code == ExitCode.CONFLICT
-    for node in cluster.ids:
-        assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
+    permits.permit("agent-7", "shell", {})
+
+    with awaiting_reload(cluster):
+        project(volume, {"node.conf": f"{SETTINGS}[permits]\nworkers = 2\n", "rules.toml": DENY_SHELL})
     with pytest.raises(PermitDeniedError):
         permits.permit("agent-7", "shell", {})
-    assert {(policy.pending_change, policy.restart_keys) for policy in policies()} == {(False, ("permits.workers",))}
+    states = {(policy.pending_change, policy.load_error, policy.restart_keys) for policy in policies(cluster)}
+    assert states == {(False, "", ("permits.workers",))}
+
+
+def test_volume_update_that_is_incomplete_is_not_loaded(cluster: Cluster) -> None:
+    files = {"node.conf": SETTINGS, "rules.toml": APPROVE_ALL}
+    files["strict.toml"] = 'agents = ["agent-7"]\n[tools.shell]\ndeny = true\n'
+    with awaiting_reload(cluster), projecting(cluster.directory.parent / "volume", files):
+        assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(cluster.ids[0]))).code != ExitCode.OK
+    with pytest.raises(PermitDeniedError):
+        cluster.permits().permit("agent-7", "shell", {})
+
+
+def test_volume_update_during_a_reload_discards_that_reload(tmp_path: Path) -> None:
+    volume = tmp_path / "volume"
+    files = {"node.conf": SETTINGS, "rules.toml": APPROVE_ALL}
+    slow = {"rules.toml": '[[check]]\nname = "slow"\nentry = "slow:decide"\n', "slow.py": WAITING_POLICY}
+    with mounted_cluster(tmp_path, 1, files) as cluster:
+        cluster.start()
+        [before] = policies(cluster)
+        project(volume, files | slow)
+        until((volume / "awaits-import").exists, "the reload has begun")
+        project(volume, files | slow | {"broken.toml": "["})
+        (volume / "import").touch()
+        until(lambda: "broken.toml" in policies(cluster)[0].load_error, "the second update is reported")
+        assert policies(cluster)[0].digest == before.digest
 
 
 def test_rolling_restart_that_waits_for_readiness_refuses_no_permit(cluster: Cluster) -> None:

@@ -36,6 +36,41 @@ tolerations: []
 podLabels: {}
 podAnnotations: {}
 
+# The next three values apply to every pod. For one workload, set them under `node`, `issuer`, `publisher`, `console` or
+# `notifier`.
+#
+# A workload's own nodeAffinity, podAffinity or podAntiAffinity replaces the one here. Unless you set a podAntiAffinity,
+# voters prefer machines and zones that have no other voter.
+affinity: {}
+# More volumes, in the format of a pod's `volumes`. A workload gets these and its own.
+extraVolumes: []
+# The mounts of those volumes in all containers of the pod, in the format of a container's `volumeMounts`.
+extraVolumeMounts: []
+
+# The security contexts of every pod and container. The defaults meet the Pod Security level `restricted`.
+podSecurityContext:
+  runAsNonRoot: true
+  # Change these three IDs together. Set them to null if your platform assigns them, as OpenShift does.
+  # The user and fsGroup are fixed at installation, because they own the files on the volumes.
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Required. Otherwise each start makes the private keys group-readable, and `acp` rejects them.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+containerSecurityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# The service account of every pod except the issuer's. It needs no permissions, and the chart does not mount its token.
+serviceAccount:
+  # Set this value to false to use an existing account.
+  create: true
+  # Default: RELEASE-agent-consensus.
+  name: ""
+  annotations: {}
+
 # The identity of the voter. Mode: voter.
 voter:
   # Required. The Secret whose key `token` contains the voter's join token. Only a new volume needs the Secret to exist.
@@ -52,8 +87,8 @@ voter:
     type: ""
     annotations: {}
 
-# The process that runs each voter. Modes: trial and voter. `helm upgrade` applies a change to one pod at a time, but
-# does not wait for another voter that is down. Check first that every voter is ready.
+# The process that runs each voter. Modes: trial and voter. A change to the pods or to `settings` restarts one pod at a
+# time, even if another voter is down. Check first that every voter is ready.
 node:
   # The tables of the node's settings file, with the keys in deploy/docs/reference/configuration.md.
   # The default kind of policy is `file`, and the chart sets `policy.file` itself. For example:
@@ -62,7 +97,10 @@ node:
   settings: {}
   # The policy's files, by name. Each *.toml is a policy file, and each *.py is a module for a check or a Python policy.
   # Default: a policy file without labels, which sends every call after untrusted text to review.
+  # The voters reload changed files without a restart.
   files: {}
+  # The name of your own ConfigMap with those files, in place of `files`.
+  existingConfigMap: ""
   # A Secret whose keys become files in /run/acp/secrets, such as the token for a policy server.
   secret: ""
   # More environment variables, in the format of a container's `env`, such as the API key for an LLM judge.
@@ -115,6 +153,13 @@ issuer:
   # Raise this number to replace the intermediate CA. The Secret RELEASE-root-ca must contain the root CA.
   # The number can never decrease. Default: 1.
   # generation: 1
+  # The issuer's own service account, which the chart allows to read and write the Secrets that the chart creates.
+  serviceAccount:
+    # Set this value to false to use an existing account. Default: true.
+    # create: true
+    # Default: RELEASE-issuer.
+    name: ""
+    annotations: {}
   # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
@@ -175,3 +220,31 @@ networkPolicy:
   metricsReaders: []
   # NetworkPolicy egress rules for the voters, in addition to DNS and the release's own pods. Default: no restriction.
   nodeEgress: []
+
+# A ServiceMonitor for the voters, their backups, the issuer and the publisher. It needs the Prometheus Operator.
+# If Prometheus runs outside the namespace `monitoring`, also set `networkPolicy.metricsReaders`.
+serviceMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects ServiceMonitors.
+  labels: {}
+  # The `cluster` label of all metrics, by which the alerts group the voters. Required in the modes issuer and voter:
+  # use the same name in all releases of one cluster. Default in mode trial: NAMESPACE/RELEASE.
+  cluster: ""
+  # Default: 15s.
+  interval: ""
+  # Default: the timeout of your Prometheus.
+  scrapeTimeout: ""
+  # More rules in the operator's format. The alerts need the labels `job`, `cluster` and `instance`.
+  relabelings: []
+  metricRelabelings: []
+
+# A PrometheusRule with the alerts in files/alerts.yaml. The alerts cover every release that a Prometheus scrapes, so
+# enable them in only one of those releases.
+prometheusRule:
+  enabled: false
+  # The labels by which your Prometheus selects PrometheusRules.
+  labels: {}
+  # More labels for every alert, such as the team to which Alertmanager routes it.
+  additionalRuleLabels: {}
+  # The names of alerts to omit. If your Prometheus does not scrape all voters, omit AcpQuorumAtRisk.
+  disabled: []

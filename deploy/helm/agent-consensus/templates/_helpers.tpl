@@ -14,12 +14,12 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version }}
 {{- end }}
 
-{{/* The name, namespace and labels of an object. The name is RELEASE-COMPONENT, or RELEASE-NAME if "name" is given. */}}
+{{/* The metadata of the object RELEASE-COMPONENT, or RELEASE-NAME if "name" is given. Takes further "labels". */}}
 {{- define "acp.metadata" -}}
 name: {{ .root.Release.Name }}-{{ .name | default .component }}
 namespace: {{ .root.Release.Namespace | quote }}
 labels:
-  {{- include "acp.labels" . | nindent 2 }}
+  {{- mergeOverwrite (include "acp.labels" . | fromYaml) (.labels | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
 {{/* The metadata of a pod template. A change of the text in "configuration" restarts the pod. */}}
@@ -39,19 +39,56 @@ annotations:
   {{- end }}
 {{- end }}
 
-{{/* The fields that all pods share. They meet the Pod Security level `restricted`. */}}
+{{/* The name of the service account with which a component's pods run. */}}
+{{- define "acp.serviceAccountName" -}}
+{{- if eq .component "issuer" -}}
+{{ .root.Values.issuer.serviceAccount.name | default (print .root.Release.Name "-issuer") }}
+{{- else -}}
+{{ .root.Values.serviceAccount.name | default (print .root.Release.Name "-agent-consensus") }}
+{{- end }}
+{{- end }}
+
+{{/* The YAML items of the list "key": those for every pod, and then the component's own. */}}
+{{- define "acp.extra" -}}
+{{- range $values := list .root.Values (get .root.Values .component | default dict) }}
+{{- range get $values $.key | default list }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "acp.extraVolumes" }}{{ include "acp.extra" (merge (dict "key" "extraVolumes") .) }}{{ end }}
+
+{{- define "acp.extraMounts" }}{{ include "acp.extra" (merge (dict "key" "extraVolumeMounts") .) }}{{ end }}
+
+{{/* A voter avoids the machines and zones of all other voters in this Kubernetes cluster, whatever their release. */}}
+{{- define "acp.voterAffinity" -}}
+podAntiAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    {{- range $key, $weight := dict "kubernetes.io/hostname" 100 "topology.kubernetes.io/zone" 50 }}
+    - weight: {{ $weight }}
+      podAffinityTerm:
+        topologyKey: {{ $key }}
+        namespaceSelector: {}
+        labelSelector:
+          matchLabels: {app.kubernetes.io/name: agent-consensus, app.kubernetes.io/component: node}
+    {{- end }}
+{{- end }}
+
+{{/* The fields that all pods share. */}}
 {{- define "acp.pod" -}}
 {{- $values := .root.Values -}}
+serviceAccountName: {{ include "acp.serviceAccountName" . | quote }}
 automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  {{- /* Otherwise each start makes the private keys group-readable, and `acp` rejects them. */}}
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+securityContext: {{ toJson $values.podSecurityContext }}
+{{- $affinity := ternary (include "acp.voterAffinity" . | fromYaml) dict (eq .component "node") }}
+{{- range list $values (get $values .component | default dict) }}
+  {{- range $kind, $rules := .affinity }}{{ $_ := set $affinity $kind $rules }}{{ end }}
+{{- end }}
+{{- with $affinity }}
+affinity: {{ toJson . }}
+{{- end }}
 {{- with $values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -77,10 +114,7 @@ image: {{ printf "%s:%s" $image.repository ($image.tag | default .Chart.AppVersi
 {{- end }}
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+securityContext: {{ toJson .Values.containerSecurityContext }}
 {{- end }}
 
 {{/* The resources of a container other than a node. Takes the component's `resources` value. */}}
@@ -166,6 +200,19 @@ spec:
   {{- end }}
 {{- end }}
 {{- toJson $enabled }}
+{{- end }}
+
+{{/* The components that have a StatefulSet, as a JSON list. */}}
+{{- define "acp.workloads" -}}
+{{- $components := include "acp.viewers" . | fromJsonArray }}
+{{- if include "acp.hasNodes" . }}{{ $components = append $components "node" }}{{ end }}
+{{- if include "acp.hasIssuer" . }}{{ $components = append $components "issuer" }}{{ end }}
+{{- toJson $components }}
+{{- end }}
+
+{{/* The user ID of all containers, or null if the platform assigns it. */}}
+{{- define "acp.user" -}}
+{{ .Values.containerSecurityContext.runAsUser | default .Values.podSecurityContext.runAsUser | toJson }}
 {{- end }}
 
 {{- define "acp.issuerAddress" -}}

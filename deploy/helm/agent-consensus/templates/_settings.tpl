@@ -61,15 +61,21 @@ memory_mib = {{ include "acp.memoryMib" . }}
 {{- end }}
 {{- end }}
 
-{{/*
-The data of the nodes' ConfigMap, which the pods mount at /config. A voter loads each *.toml there as a policy file, so
-the settings files have another suffix. Takes the chart's context.
-*/}}
-{{- define "acp.nodeFiles" -}}
+{{/* The data of the ConfigMap with the policy's files. Takes the chart's context. */}}
+{{- define "acp.policyFiles" -}}
 {{- $files := deepCopy .Values.node.files }}
 {{- if and (empty $files) (eq (dig "policy" "kind" "file" .Values.node.settings) "file") }}
   {{- $_ := set $files "policy.toml" "# No tool has labels. Put your policy files in node.files.\n" }}
 {{- end }}
+{{- toYaml $files }}
+{{- end }}
+
+{{/*
+The chart's own files, which share /config with the policy's files. A voter loads each *.toml there as a policy file, so
+the settings files have another suffix. Takes the chart's context.
+*/}}
+{{- define "acp.nodeFiles" -}}
+{{- $files := dict }}
 {{- $settings := include "acp.settings" . | trim }}
 {{- range $index := include "acp.indexes" . | fromJsonArray }}
 {{- $_ := set $files (printf "%s-node-%v.conf" $.Release.Name $index) (print $settings "\n") }}

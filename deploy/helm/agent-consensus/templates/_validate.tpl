@@ -83,11 +83,89 @@
 {{- end }}
 {{- end }}
 
+{{- define "acp.validateIdentity" }}
+{{- range $path, $account := dict "serviceAccount" .Values.serviceAccount "issuer.serviceAccount" .Values.issuer.serviceAccount }}
+  {{- if not (dig "create" true $account) }}
+    {{- include "acp.require" (dict "path" (print $path ".name") "value" $account.name "advice" "Name the existing service account.") }}
+    {{- include "acp.rejectIfSet" (dict "path" (print $path ".annotations") "value" $account.annotations "reason" "on an existing service account") }}
+  {{- end }}
+{{- end }}
+{{- $issuer := include "acp.serviceAccountName" (dict "root" . "component" "issuer") }}
+{{- $shared := list "default" (include "acp.serviceAccountName" (dict "root" . "component" "")) }}
+{{- if and (include "acp.hasIssuer" .) (has $issuer $shared) }}
+  {{- fail (printf "issuer.serviceAccount.name is %s, which other pods use too. That account can read the root CA, so give the issuer its own." $issuer) }}
+{{- end }}
+{{- $group := int64 .Values.podSecurityContext.fsGroup }}
+{{- $isSystemGroup := or (eq $group 65534) (and (gt $group 0) (lt $group 100)) }}
+{{- if or $isSystemGroup (and (eq $group 10001) (ne (include "acp.user" .) "10001")) }}
+  {{- fail (printf "podSecurityContext.fsGroup is %d, which belongs to another user of the image, so `acp` would reject the mounted Secrets. Choose another ID, or null if your platform assigns one." $group) }}
+{{- end }}
+{{- end }}
+
+{{/* Each extraVolumeMounts must mount exactly the extraVolumes beside it. It could otherwise expose a join token. */}}
+{{- define "acp.validateVolumes" }}
+{{- $taken := list "backups" "config" "credentials" "data" "home" "passphrase" "prepare-tmp" "secret" "tmp" "token" }}
+{{- range $component := prepend (include "acp.workloads" . | fromJsonArray) "" }}
+  {{- $values := get $.Values $component | default $.Values }}
+  {{- $prefix := and $component (print $component ".") }}
+  {{- $names := list }}
+  {{- range $values.extraVolumes }}
+    {{- if has .name (concat $taken $names) }}
+      {{- fail (printf "%sextraVolumes contains %q, which is the name of another volume. Choose another name." $prefix .name) }}
+    {{- end }}
+    {{- $names = append $names .name }}
+  {{- end }}
+  {{- $unmounted := $names }}
+  {{- range $values.extraVolumeMounts }}
+    {{- if not (has .name $names) }}
+      {{- fail (printf "%sextraVolumeMounts contains %q. Add that volume to %sextraVolumes." $prefix .name $prefix) }}
+    {{- end }}
+    {{- $unmounted = without $unmounted .name }}
+  {{- end }}
+  {{- with $unmounted }}
+    {{- fail (printf "%sextraVolumes contains %q, which has no effect. Add it to %sextraVolumeMounts." $prefix (first .) $prefix) }}
+  {{- end }}
+  {{- if not $component }}{{ $taken = concat $taken $names }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* The number of seconds in a duration such as 30s or 1m. */}}
+{{- define "acp.seconds" -}}
+{{ mul (regexFind "^[0-9]+" .) (get (dict "s" 1 "m" 60 "h" 3600 "d" 86400) (trunc -1 .)) }}
+{{- end }}
+
+{{- define "acp.validateMonitoring" }}
+{{- range $path, $values := pick .Values "serviceMonitor" "prometheusRule" }}
+  {{- if not $values.enabled }}
+    {{- include "acp.rejectIfSet" (dict "path" $path "value" (omit $values "enabled") "reason" (printf "without %s.enabled" $path)) }}
+  {{- end }}
+{{- end }}
+{{- $monitor := .Values.serviceMonitor }}
+{{- if .Values.prometheusRule.enabled }}
+  {{- include "acp.require" (dict "path" "serviceMonitor.enabled" "value" $monitor.enabled "advice" "The alerts of prometheusRule select the labels that the ServiceMonitor sets.") }}
+{{- end }}
+{{- if and $monitor.enabled (ne .Values.mode "trial") }}
+  {{- include "acp.require" (dict "path" "serviceMonitor.cluster" "value" $monitor.cluster "advice" "Set the same name in the releases of all voters and the issuer, so that the alerts count them together.") }}
+{{- end }}
+{{- $interval := $monitor.interval | default "15s" }}
+{{- with $monitor.scrapeTimeout }}
+  {{- if gt (include "acp.seconds" . | int) (include "acp.seconds" $interval | int) }}
+    {{- fail (printf "serviceMonitor.scrapeTimeout is %s, so Prometheus would ignore the ServiceMonitor. Use at most the interval, %s." . $interval) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "acp.validatePolicy" }}
 {{- $node := .Values.node }}
 {{- $policy := $node.settings.policy | default dict }}
 {{- if hasKey $policy "file" }}
   {{- fail "node.settings.policy.file is set, but the voters load every *.toml in node.files. Remove the value." }}
+{{- end }}
+{{- if and $node.existingConfigMap $node.files }}
+  {{- fail "node.files has no effect with node.existingConfigMap. Move the files to that ConfigMap, and remove the value." }}
+{{- end }}
+{{- if eq ($policy.kind | default "file") "manual" }}
+  {{- include "acp.rejectIfSet" (dict "path" "node.existingConfigMap" "value" $node.existingConfigMap "reason" "with the manual policy") }}
 {{- end }}
 {{- $policyFiles := dict }}
 {{- range $name, $text := $node.files }}
@@ -116,6 +194,8 @@
 {{/* The values that the volumes record at the first start. A later change would have no effect. */}}
 {{- define "acp.fixedValues" -}}
 mode: {{ .Values.mode }}
+podSecurityContext.runAsUser: {{ include "acp.user" . | quote }}
+podSecurityContext.fsGroup: {{ toJson .Values.podSecurityContext.fsGroup | quote }}
 {{- if include "acp.hasIssuer" . }}
 clusterDomain: {{ quote .Values.clusterDomain }}
 issuer.address: {{ include "acp.issuerAddress" . | quote }}

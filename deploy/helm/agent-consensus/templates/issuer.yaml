@@ -49,12 +49,6 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  {{- include "acp.metadata" $context | nindent 2 }}
-automountServiceAccountToken: false
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -74,7 +68,7 @@ metadata:
   {{- include "acp.metadata" $context | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ include "acp.serviceAccountName" $context | quote }}, namespace: {{ quote .Release.Namespace }}}
 ---
 {{ include "acp.service" (merge (dict "service" $issuer.service "port" (include "acp.port" $address) "target" "https") $context) }}
 ---
@@ -95,7 +89,6 @@ spec:
       {{- include "acp.podMetadata" (merge (dict "configuration" $files) $context) | nindent 6 }}
     spec:
       {{- include "acp.pod" $context | nindent 6 }}
-      serviceAccountName: {{ $name }}
       initContainers:
         # Only this container has Kubernetes credentials, the join tokens and, in memory, the root CA's key.
         - name: prepare
@@ -107,6 +100,7 @@ spec:
             - {name: config, mountPath: /config, readOnly: true}
             - {name: prepare-tmp, mountPath: /tmp}
             - {name: credentials, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- include "acp.extraMounts" $context | indent 12 }}
       containers:
         - name: issuer
           {{- include "acp.container" . | nindent 10 }}
@@ -127,10 +121,14 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
           {{- include "acp.resources" $issuer.resources | nindent 10 }}
           volumeMounts:
+            # Only the image's own user can enter the image's /var/lib/acp.
+            - {name: home, mountPath: /var/lib/acp}
             - {name: data, mountPath: /var/lib/acp/issuer, subPath: issuer}
             - {name: tmp, mountPath: /tmp}
+            {{- include "acp.extraMounts" $context | indent 12 }}
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
+        - {name: home, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
         - {name: prepare-tmp, emptyDir: {medium: Memory}}
         - name: credentials
@@ -140,6 +138,7 @@ spec:
               - configMap: {name: kube-root-ca.crt}
               - downwardAPI:
                   items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]
+        {{- include "acp.extraVolumes" $context | indent 8 }}
   volumeClaimTemplates:
     {{- include "acp.claim" (dict "root" . "name" "data" "size" "1Gi") | nindent 4 }}
 {{- end }}

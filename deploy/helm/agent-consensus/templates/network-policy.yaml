@@ -13,10 +13,7 @@
   "console" (ternary dict (dict "8443" $clients) (empty .Values.console.origin))
   "notifier" dict }}
 {{- if include "acp.hasBackups" . }}{{ $_ := set $sources.node "9105" $metrics }}{{ end }}
-{{- $components := include "acp.viewers" . | fromJsonArray }}
-{{- if include "acp.hasNodes" . }}{{ $components = append $components "node" }}{{ end }}
-{{- if include "acp.hasIssuer" . }}{{ $components = append $components "issuer" }}{{ end }}
-{{- range $component := $components }}
+{{- range $component := include "acp.workloads" . | fromJsonArray }}
 {{- $context := dict "root" $ "component" $component }}
 {{- $limitsEgress := and (eq $component "node") $policy.nodeEgress }}
 ---

@@ -21,6 +21,16 @@ metadata:
   {{- include "acp.metadata" $context | nindent 2 }}
 data:
   {{- $files | nindent 2 }}
+{{- if not $node.existingConfigMap }}
+---
+# The pods have no checksum of these files, because a node reloads its policy when Kubernetes updates the volume.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "acp.metadata" (merge (dict "name" "node-files") $context) | nindent 2 }}
+data:
+  {{- include "acp.policyFiles" . | nindent 2 }}
+{{- end }}
 {{- range $index := $indexes }}
 ---
 # The address of one voter. Its IP address outlives the pod, so peers never wait for a DNS cache after a restart.
@@ -89,18 +99,6 @@ spec:
               {{- include "acp.selector" $context | nindent 14 }}
         {{- end }}
       {{- end }}
-      # Avoid the machines and zones of all other voters in this Kubernetes cluster, whatever their release.
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            {{- range $key, $weight := dict "kubernetes.io/hostname" 100 "topology.kubernetes.io/zone" 50 }}
-            - weight: {{ $weight }}
-              podAffinityTerm:
-                topologyKey: {{ $key }}
-                namespaceSelector: {}
-                labelSelector:
-                  matchLabels: {app.kubernetes.io/name: agent-consensus, app.kubernetes.io/component: node}
-            {{- end }}
       initContainers:
         - name: join
           {{- include "acp.container" . | nindent 10 }}
@@ -144,6 +142,7 @@ spec:
             {{- if include "acp.hasBackups" . }}
             - {name: backups, mountPath: /backups}
             {{- end }}
+            {{- include "acp.extraMounts" $context | indent 12 }}
       containers:
         - name: node
           {{- include "acp.container" . | nindent 10 }}
@@ -175,6 +174,7 @@ spec:
             {{- if $node.secret }}
             - *secret
             {{- end }}
+            {{- include "acp.extraMounts" $context | indent 12 }}
         {{- if include "acp.hasBackups" . }}
         # A CronJob could not mount the node's volume, which belongs to one pod.
         - name: backup
@@ -201,9 +201,14 @@ spec:
             {{- if $backup.passphraseSecret }}
             - {name: passphrase, mountPath: /passphrase, readOnly: true}
             {{- end }}
+            {{- include "acp.extraMounts" $context | indent 12 }}
         {{- end }}
       volumes:
-        - {name: config, configMap: {name: {{ $name }}}}
+        - name: config
+          projected:
+            sources:
+              - configMap: {name: {{ $node.existingConfigMap | default (print $name "-files") | quote }}}
+              - configMap: {name: {{ $name }}}
         - {name: tmp, emptyDir: {}}
         - name: token
           secret:
@@ -225,6 +230,7 @@ spec:
         {{- with $backup.passphraseSecret }}
         - {name: passphrase, secret: {secretName: {{ quote . }}, defaultMode: 0440, items: [{key: passphrase, path: passphrase}]}}
         {{- end }}
+        {{- include "acp.extraVolumes" $context | indent 8 }}
   volumeClaimTemplates:
     {{- include "acp.claim" (dict "root" . "name" "data" "size" $storage) | nindent 4 }}
     {{- if include "acp.hasBackups" . }}

@@ -1,5 +1,8 @@
 {{- include "acp.validateMode" . }}
 {{- include "acp.validateServices" . }}
+{{- include "acp.validateIdentity" . }}
+{{- include "acp.validateVolumes" . }}
+{{- include "acp.validateMonitoring" . }}
 {{- include "acp.validatePolicy" . }}
 {{- include "acp.validateUpgrade" . -}}
 # Records the values that cannot change. It is immutable, so that tools that only render the chart also reject a change.

@@ -40,6 +40,7 @@ spec:
             - {name: data, mountPath: /var/lib/acp}
             - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /join, readOnly: true}
+            {{- include "acp.extraMounts" $context | indent 12 }}
       containers:
         - name: {{ $component }}
           {{- include "acp.container" $ | nindent 10 }}
@@ -78,6 +79,7 @@ spec:
             {{- if or $values.configSecret $values.tlsSecret }}
             - {name: secret, mountPath: /secret, readOnly: true}
             {{- end }}
+            {{- include "acp.extraMounts" $context | indent 12 }}
       volumes:
         - {name: tmp, emptyDir: {medium: Memory}}
         - name: token
@@ -94,6 +96,7 @@ spec:
         {{- with or $values.configSecret $values.tlsSecret }}
         - {name: secret, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}
+        {{- include "acp.extraVolumes" $context | indent 8 }}
   volumeClaimTemplates:
     {{- include "acp.claim" (dict "root" $ "name" "data" "size" "1Gi") | nindent 4 }}
 {{- end }}

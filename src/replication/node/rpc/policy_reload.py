@@ -36,6 +36,7 @@ from replication.node.runtime.quotas import create_node_task
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
+from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import default_group, group_problem, require_tool_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.limits import require_windows
@@ -43,6 +44,9 @@ from replication.policy.settings import PolicyKind
 
 CHECK_SECONDS: Final = 0.25
 """The time for which the node reuses a comparison of its files with the active policy."""
+
+MOUNT_POLL_SECONDS: Final = 1.0
+"""The time between checks for an update of a Kubernetes volume."""
 
 MAX_CHANGED_FILES: Final = 8
 """The number of edited files that the node names."""
@@ -69,6 +73,8 @@ class PolicyReloader:
         self._config = checked.config
         """The configuration in force: the keys from startup, with the tables of the last reload."""
         self._policy = policy
+        self._mounted = policy.mounted
+        """The versions of the Kubernetes volumes when the last load began, whether or not it succeeded."""
         self._driver = driver
         self._permits = permits
         self._pinned_keys = pinned_keys
@@ -148,6 +154,14 @@ class PolicyReloader:
             self._next.cancel()
         return self._next
 
+    async def follow_mounts(self) -> None:
+        """Reload once after each update of a Kubernetes volume with the policy's files, until cancelled."""
+        while True:
+            await asyncio.sleep(MOUNT_POLL_SECONDS)
+            versions = mounted_versions(self._files.path, self._config)
+            if versions and versions != self._mounted:
+                await asyncio.wait([self.request("an update of its Kubernetes volume")])
+
     def _on_done(self, task: asyncio.Task[PolicyReload]) -> None:
         self._tasks.remove(task)
         error = None if task.cancelled() else task.exception()
@@ -157,6 +171,7 @@ class PolicyReloader:
     async def _reload_in_turn(self) -> PolicyReload:
         async with self._turn:
             self._next = None
+            self._mounted = mounted_versions(self._files.path, self._config)
             previous_digest = self._policy.info.digest
             try:
                 config = self._read_tables()
@@ -196,10 +211,16 @@ class PolicyReloader:
             await policy.warm_up()
             if config.policy.kind == PolicyKind.HTTP:
                 await self._require_server(policy, self._policy_table_file(config))
+            self._require_one_version()
         except BaseException:
             await policy.end()
             raise
         return policy
+
+    def _require_one_version(self) -> None:
+        """Raise `PolicyError` if the loaded files could be a mixture of two versions of a Kubernetes volume."""
+        if self._mounted is None or self._mounted != mounted_versions(self._files.path, self._config):
+            raise PolicyError("Kubernetes is updating the policy's files. The node reloads them after the update.")
 
     def _require_groups(self, policy: ActivePolicy, file: Path) -> None:
         """Raise `PolicyError` if a policy adds a group of approvers that could never approve."""

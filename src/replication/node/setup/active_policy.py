@@ -19,6 +19,7 @@ from replication.api.messages import AgentPolicy, PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
+from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import ApproverPolicy
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
@@ -37,6 +38,7 @@ class ActivePolicy:
 
     Attributes:
         settings: The `[policy]` table.
+        mounted: The result of `mounted_versions` before the policy's files were read.
         approvers: The approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
@@ -52,6 +54,7 @@ class ActivePolicy:
         settings = config.policy
         memory_bytes = MemorySizes.of(config).worker_bytes
         self.settings = settings
+        self.mounted = mounted_versions(node_dir, config)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:

@@ -2,16 +2,21 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "acp.metadata" $context | nindent 2 }}
+  {{- include "acp.metadata" (merge (dict "labels" .Values.podLabels) $context) | nindent 2 }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation
+    {{- with .Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   {{- include "acp.pod" $context | nindent 2 }}
   restartPolicy: Never
   containers:
     - name: test
       {{- include "acp.container" . | nindent 6 }}
+      # Only the image's own user can enter the image's working directory.
+      workingDir: /
       command:
         - python
         - -c
@@ -32,3 +37,7 @@ spec:
         - http://{{ include "acp.host" (dict "root" . "name" "publisher") }}:8080/head.json
         {{- end }}
       {{- include "acp.resources" dict | nindent 6 }}
+  {{- with .Values.extraVolumeMounts }}
+      volumeMounts: {{ toJson . }}
+  volumes: {{ toJson $.Values.extraVolumes }}
+  {{- end }}
