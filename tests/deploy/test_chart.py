@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import shutil
 import typing
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from tests.support.chart import (
     Manifest,
     RejectedValuesError,
     containers,
+    extra_volume,
     pods,
     render,
 )
@@ -40,6 +42,30 @@ SETTINGS = {
     },
     "permits": {"max_log_mib": 16_000_000},
     "pinned_keys": {"alice.laptop": "a" * 64},
+}
+POOL = {"matchExpressions": [{"key": "pool", "operator": "Exists"}]}
+AFFINITY = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [POOL]}}}
+ADAPTED: Manifest = {
+    **TRIAL,
+    "podLabels": {"team": "security"},
+    "podAnnotations": {"mesh": "off"},
+    "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+    "containerSecurityContext": {"readOnlyRootFilesystem": False},
+    "serviceAccount": {"name": "voters", "annotations": {"role": "judge"}},
+    "affinity": AFFINITY,
+    **extra_volume("shared"),
+    "node": {"existingConfigMap": "policies", **extra_volume("node")},
+    "issuer": {"serviceAccount": {"create": False, "name": "existing"}, **extra_volume("issuer")},
+    "publisher": extra_volume("publisher"),
+    "console": {"affinity": {"nodeAffinity": {}}, **extra_volume("console")},
+    "notifier": {"configSecret": "notify", **extra_volume("notifier")},
+    "serviceMonitor": {"enabled": True, "labels": {"release": "a"}, "interval": "1m", "scrapeTimeout": "20s"},
+    "prometheusRule": {
+        "enabled": True,
+        "labels": {"release": "b"},
+        "disabled": ["AcpQuorumAtRisk"],
+        "additionalRuleLabels": {"team": "security"},
+    },
 }
 EVERYTHING: Manifest = {
     "mode": "voter",
@@ -64,6 +90,11 @@ def releases(not_run: Callable[[str], NoReturn]) -> Releases:
     if shutil.which("helm") is None:
         not_run("the program helm is not installed")
     return {"trial": render(TRIAL), "issuer": render(ISSUER), "voter": render(EVERYTHING)}
+
+
+@pytest.fixture(scope="module")
+def adapted(releases: Releases) -> dict[str, Manifest]:
+    return render(ADAPTED)
 
 
 def secrets_of(pod: Manifest, container: str) -> set[str]:
@@ -277,3 +308,69 @@ def test_backups_are_monitored_without_affecting_readiness(releases: Releases) -
     assert "--metrics=0.0.0.0:9105" in backup["args"]
     assert not any(key.endswith("Probe") for key in backup)
     assert sum(url.endswith(":9105/healthz") for url in containers(trial["acp-test"])["test"]["args"]) == 4
+
+
+@pytest.mark.parametrize("component", ["node", "issuer", "publisher", "console", "notifier", "test"])
+def test_platform_values_reach_every_pod_and_container(adapted: dict[str, Manifest], component: str) -> None:
+    pod = pods(adapted)[f"acp-{component}"]
+    spec = pod["spec"]
+    assert (pod["metadata"]["labels"]["team"], pod["metadata"]["annotations"]["mesh"]) == ("security", "off")
+    assert spec["serviceAccountName"] == ("existing" if component == "issuer" else "voters")
+    assert spec["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+    assert spec["affinity"]["nodeAffinity"] == ({} if component == "console" else AFFINITY["nodeAffinity"])
+    assert ("podAntiAffinity" in spec["affinity"]) == (component == "node")
+    extra = {"shared", "node", "issuer", "publisher", "console", "notifier"}
+    expected = extra & {"shared", component}
+    assert extra & {volume["name"] for volume in spec["volumes"]} == expected
+    for container in containers(pod).values():
+        assert extra & {mount["name"] for mount in container["volumeMounts"]} == expected
+        assert container["securityContext"]["readOnlyRootFilesystem"] is False
+
+
+def test_existing_objects_are_used_and_not_created(adapted: dict[str, Manifest]) -> None:
+    assert adapted["ServiceAccount/voters"]["metadata"]["annotations"] == {"role": "judge"}
+    assert [subject["name"] for subject in adapted["RoleBinding/acp-issuer"]["subjects"]] == ["existing"]
+    assert {"configMap": {"name": "policies"}} in pods(adapted)["acp-node"]["spec"]["volumes"][0]["projected"][
+        "sources"
+    ]
+    assert not adapted.keys() & {"ServiceAccount/existing", "ConfigMap/policies", "ConfigMap/acp-node-files"}
+
+
+def test_policy_files_change_only_their_config_map(releases: Releases) -> None:
+    changed = render({**TRIAL, "node": {"files": {"a.toml": ""}}})
+    assert [name for name in changed if changed[name] != releases["trial"][name]] == ["ConfigMap/acp-node-files"]
+
+
+def test_prometheus_rule_has_the_projects_alerts(adapted: dict[str, Manifest]) -> None:
+    [group] = yaml.load((CHART.parents[1] / "monitoring" / "alerts.yaml").read_bytes(), yaml.CSafeLoader)["groups"]
+    group["rules"] = [rule for rule in group["rules"] if rule["alert"] != "AcpQuorumAtRisk"]
+    for rule in group["rules"]:
+        rule["labels"]["team"] = "security"
+    rendered = adapted["PrometheusRule/acp-alerts"]
+    assert (rendered["spec"], rendered["metadata"]["labels"]["release"]) == ({"groups": [group]}, "b")
+
+
+def test_service_monitor_gives_each_container_the_job_that_the_alerts_select(adapted: dict[str, Manifest]) -> None:
+    def matches(selector: Manifest, item: Manifest) -> bool:
+        return bool(selector.items() <= item["metadata"]["labels"].items())
+
+    monitor = adapted["ServiceMonitor/acp-metrics"]
+    selector = monitor["spec"]["selector"]["matchLabels"]
+    services = [item["spec"] for item in adapted.values() if item["kind"] == "Service" and matches(selector, item)]
+    jobs = {}
+    for endpoint in monitor["spec"]["endpoints"]:
+        labels = {rule["targetLabel"]: rule.get("replacement") for rule in endpoint["relabelings"]}
+        assert (labels["cluster"], endpoint["interval"], endpoint["scrapeTimeout"]) == ("security/acp", "1m", "20s")
+        [service] = [item for item in services if item["ports"][0]["name"] == endpoint["port"]]
+        [pod] = [item for item in pods(adapted).values() if matches(service["selector"], item)]
+        owners = {port["containerPort"]: item["name"] for item in pod["spec"]["containers"] for port in item["ports"]}
+        jobs[labels["job"]] = owners[service["ports"][0]["port"]]
+    assert sorted(jobs.values()) == ["backup", "issuer", "node", "publisher"]
+    rules = adapted["PrometheusRule/acp-alerts"]["spec"]["groups"][0]["rules"]
+    assert {rule["alert"]: jobs[job] for rule in rules for job in re.findall('job="(.+?)"', rule["expr"])} == {
+        "AcpNoQuorum": "node",
+        "AcpNodeDown": "node",
+        "AcpBackupOverdue": "backup",
+        "AcpStatusListServiceDown": "publisher",
+    }
+    assert monitor["metadata"]["labels"]["release"] == "a"

@@ -42,6 +42,14 @@ def render(values: Manifest, release: str = "acp") -> dict[str, Manifest]:
     return by_name
 
 
+def extra_volume(name: str) -> Manifest:
+    """Return the values that mount an empty volume at /NAME."""
+    return {
+        "extraVolumes": [{"name": name, "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": name, "mountPath": f"/{name}"}],
+    }
+
+
 def pods(objects: dict[str, Manifest]) -> dict[str, Manifest]:
     """Return the pods and pod templates of a release, by the name of their object."""
     return {

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, pods, render
+from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, extra_volume, pods, render
 
 from replication.admin.local.node_policy import require_loadable
 from replication.node.setup.config import read_settings
@@ -45,6 +45,27 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "node": {"files": {"policy.yaml": ""}}}, "policy.yaml"),
     ({**TRIAL, "node": {"files": {"checks.py": ""}}}, "checks.py"),
     ({**TRIAL, "node": {"files": {"acp-node-1.toml": ""}}}, "acp-node-1.toml"),
+    ({**TRIAL, "node": {"files": {"a.toml": ""}, "existingConfigMap": "a"}}, "node.files"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "manual"}}, "existingConfigMap": "a"}}, "existingConfigMap"),
+    ({**TRIAL, "serviceAccount": {"create": False}}, "serviceAccount.name"),
+    ({**TRIAL, "serviceAccount": {"create": False, "name": "a", "annotations": {"a": "b"}}}, "annotations"),
+    ({**TRIAL, "serviceAccount": {"create": False, "name": "acp-issuer"}}, "issuer.serviceAccount.name"),
+    ({**TRIAL, "issuer": {"serviceAccount": {"create": False, "name": "default"}}}, "issuer.serviceAccount.name"),
+    ({**TRIAL, "podSecurityContext": {"fsGroupChangePolicy": "Always"}}, "fsGroupChangePolicy"),
+    ({**TRIAL, "podSecurityContext": {"fsGroup": 65534}}, "podSecurityContext.fsGroup"),
+    ({**TRIAL, "containerSecurityContext": {"runAsUser": 2000}}, "podSecurityContext.fsGroup"),
+    ({**TRIAL, "containerSecurityContext": {"fsGroup": 2000}}, "fsGroup"),
+    ({**TRIAL, "affinity": {"nodeAfinity": {}}}, "nodeAfinity"),
+    ({**TRIAL, **extra_volume("data")}, "extraVolumes"),
+    ({**TRIAL, **extra_volume("a"), "node": extra_volume("a")}, "node.extraVolumes"),
+    ({**TRIAL, **extra_volume("a"), "extraVolumeMounts": []}, "extraVolumes"),
+    ({**TRIAL, "issuer": {**extra_volume("credentials"), "extraVolumes": []}}, "issuer.extraVolumeMounts"),
+    ({**TRIAL, "notifier": extra_volume("a")}, "notifier.extraVolume"),
+    ({**TRIAL, "serviceMonitor": {"interval": "5s"}}, "serviceMonitor.interval"),
+    ({**TRIAL, "serviceMonitor": {"enabled": True, "scrapeTimeout": "1m"}}, "serviceMonitor.scrapeTimeout"),
+    ({**VOTER, "serviceMonitor": {"enabled": True}}, "serviceMonitor.cluster"),
+    ({**TRIAL, "prometheusRule": {"enabled": True}}, "serviceMonitor.enabled"),
+    ({**TRIAL, "serviceMonitor": {"enabled": True}, "prometheusRule": {"enabled": True, "disabled": ["Typo"]}}, "Typo"),
     ({"mode": "issuer"}, "issuer.founders"),
     ({**ISSUER, "node": {"maxUnavailable": 0}}, "node.maxUnavailable"),
     ({**ISSUER, "console": {"enabled": False}}, "console.enabled"),
