@@ -102,7 +102,7 @@ def test_metrics_and_health_checks_track_decisions_failover_and_quorum_loss(make
 
 
 def test_metrics_and_doctor_report_uncommitted_vote(make_cluster: MakeCluster) -> None:
-    rules = replace(DEFAULT_RULES, max_status_list_age_ms=8_000, attestation_interval_ms=1_000, max_clock_skew_ms=2_000)
+    rules = replace(DEFAULT_RULES, max_status_list_age_ms=8_000, max_clock_skew_ms=2_000)
     cluster = make_cluster(metrics=True, rules=rules)
     port = metrics_port(cluster, "node-1")
 

@@ -37,7 +37,7 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    rules = replace(DEFAULT_RULES, attestation_interval_ms=500)
+    rules = replace(DEFAULT_RULES, max_status_list_age_ms=20_000)
     with provisioned_cluster(
         tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules
     ) as cluster:

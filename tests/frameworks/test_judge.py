@@ -83,11 +83,11 @@ def model() -> Iterator[Model]:
 @pytest.fixture
 def settings(model: Model, monkeypatch: pytest.MonkeyPatch) -> JudgeSettings:
     model.requests.clear()
-    monkeypatch.setenv("JUDGE_KEY", API_KEY)
+    monkeypatch.setenv("OPENAI_API_KEY", API_KEY)
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:9")
     for name in ("NO_PROXY", "no_proxy"):
         monkeypatch.delenv(name, raising=False)
-    return JudgeSettings("openai-chat:scripted", model.url, "JUDGE_KEY", timeout_seconds=60)
+    return JudgeSettings("openai-chat:scripted", model.url, timeout_seconds=60)
 
 
 def review(
@@ -162,8 +162,8 @@ def test_judge_with_input_that_it_cannot_show_in_full_asks_no_model(settings: Ju
     [
         {"model": "unknown:model"},
         {"model": "azure:chat"},  # The provider has no option for a base URL.
-        {"api_key_env": "NOT_SET"},
-        {"api_key_env": None, "api_key_file": "/missing"},
+        {"api_key_file": "/dev/null"},
+        {"api_key_file": "/missing"},
     ],
 )
 def test_judge_with_unusable_settings_fails_to_load(settings: JudgeSettings, changes: dict[str, Any]) -> None:
@@ -173,7 +173,7 @@ def test_judge_with_unusable_settings_fails_to_load(settings: JudgeSettings, cha
 
 @pytest.mark.parametrize(
     "changes",
-    [{"model": "test"}, {"base_url": "http://example.com/v1"}, {"api_key_env": "sk-1"}, {"api_key_file": "/both"}],
+    [{"model": "test"}, {"base_url": "http://example.com/v1"}, {"api_key_file": "sk-1"}],
 )
 def test_judge_settings_with_invalid_value_are_rejected(settings: JudgeSettings, changes: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):

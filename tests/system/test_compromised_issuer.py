@@ -20,6 +20,7 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
+from cryptography import x509
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from tests.integration.cli.fake_cluster import Service, State
@@ -31,7 +32,6 @@ from tests.support.real_cluster import (
     Cluster,
     error_details,
     provisioned_cluster,
-    run_acp,
     until,
     wait_for_proposal,
 )
@@ -56,6 +56,7 @@ from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEI
 from replication.node.setup.directory import NodeDirectory
 from replication.node.setup.voter_keys import VoterKeys
 from replication.ordering.messages import Heartbeat
+from replication.policy.remote.connection import pin_of
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
@@ -404,6 +405,6 @@ def test_false_policy_server_with_minted_certificate_supplies_no_verdict(tmp_pat
         permits = cluster.permits()
         with pytest.raises(PermitUnavailableError, match="pinned_keys"):
             permits.permit("agent-x", "wipe", {}, wait=False)
-        presented = run_acp("policy", "pin", str(minted.certificate)).out.strip()
+        presented = pin_of(x509.load_pem_x509_certificate(minted.certificate.read_bytes()))
         until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the server's key")
         assert requests == [], "the server received neither the call nor the voter's token"

@@ -8,7 +8,6 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from functools import partial
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import UnixStreamServer
@@ -27,14 +26,14 @@ from tests.support.policy_servers import (
     scripted_server,
     server_key,
 )
-from tests.support.real_cluster import provisioned_cluster, run_acp, until
+from tests.support.real_cluster import provisioned_cluster, until
 
 from agent_consensus.formats.messages import from_messages
 from replication._util.toml import read_toml
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.cli.common.main import ExitCode
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError, PermitUnavailableError
-from replication.policy.engine import PolicyError, PolicyInput
+from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicySettings
 
@@ -265,22 +264,15 @@ def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
         assert (impostor.answer, impostor.is_lost, requests) == ("error", True, [])
         assert key.pin in impostor.diagnostics[0].summary
         assert answer_of(*evaluate_all(http_policy("opa", url, pinned_keys=(other_pin, key.pin)), call())) == "allow"
-    assert run_acp("policy", "pin", str(key.certificate)).out.strip() == key.pin
 
 
-def test_http_policy_with_pinned_certificate_accepts_only_its_key(tmp_path: Path) -> None:
-    async def respond(_: Request) -> Response:
-        return JSONResponse({"result": True})
-
+def test_guide_commands_print_the_pin_of_a_certificate(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
+    if shutil.which("openssl") is None:
+        not_run("openssl is not installed")
     key = server_key(tmp_path)
-    with scripted_server(respond, key.context()) as server:
-        policy = partial(http_policy, "opa", f"https://127.0.0.1:{server.port}{DECISION}")
-        assert answer_of(*evaluate_all(policy(pinned_certificate=str(key.certificate)), call())) == "allow"
-        [impostor] = evaluate_all(policy(pinned_certificate=str(server_key(tmp_path).certificate)), call())
-        assert (impostor.answer, impostor.is_lost) == ("error", True)
-        assert key.pin in impostor.diagnostics[0].summary
-        with pytest.raises(PolicyError):
-            evaluate_all(policy(pinned_certificate=str(key.key)), call())
+    shutil.copy(key.certificate, tmp_path / "server.pem")
+    [script] = (code for _, code in code_blocks(DOCS / "guides/custom-checks.md") if "openssl" in code)
+    assert subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True).strip() == key.pin
 
 
 def test_http_policy_with_unix_socket_asks_the_server_on_that_socket(tmp_path: Path) -> None:

@@ -17,8 +17,6 @@ from replication.ledger.state import FinishedProposal
 
 MAX_LIST_AGE_MS: Final = 20_000
 """The maximum status list age in liveness runs, which is the lowest that the default clock skew allows."""
-FRESH_INTERVAL_MS: Final = 5_000
-"""The interval between head attestations in liveness runs, in milliseconds."""
 
 APPROVAL_BOUND_MS: Final = 25_000
 """The bound on progress, from the deadlines in PROTOCOL.md §18 at the default timeouts.

@@ -15,7 +15,7 @@ from acp_harness.simulation.checkers import Checkers, describe
 from acp_harness.simulation.coalition import Coalition
 from acp_harness.simulation.engine import Engine, Violation
 from acp_harness.simulation.host import COUNTED_PREFIX, START_MS, Host, Pairs, over_the_wire
-from acp_harness.simulation.liveness import FRESH_INTERVAL_MS, MAX_LIST_AGE_MS, LivenessChecker
+from acp_harness.simulation.liveness import MAX_LIST_AGE_MS, LivenessChecker
 from acp_harness.simulation.network import Network
 from acp_harness.simulation.offenders import SimulatedOffenders
 from acp_harness.simulation.permits import SimulatedEnforcer
@@ -87,7 +87,7 @@ def make_genesis(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
     approval = replace(approval, actions=actions, lock_targets=scenario.lock_targets)
     rules = ClusterRules(max_active_proposals=200, approval=approval)
     if scenario.checks_liveness:
-        rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS, attestation_interval_ms=FRESH_INTERVAL_MS)
+        rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS)
     founders = GenesisDocument("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")
     return parse_genesis(build_genesis(founders))
 

@@ -127,12 +127,12 @@ def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> PolicyInput:
         target=target,
         evidence=json.loads(evidence),
         critical=voting.is_critical(action, target),
-        window_ms=test.window_ms or 0,
-        expiry_ms=test.expiry_ms or 0,
+        window_ms=0,
+        expiry_ms=0,
         created_ms=time.time_ns() // 1_000_000,
         voter=voter,
         released_holds=[
-            released_hold(hold.proposal_id, hold.action, hold.pending, Restriction(deny=hold.deny, review=hold.review))
+            released_hold("prop-0001", hold.action, hold.pending, Restriction(deny=hold.deny, review=hold.review))
             for hold in test.released_holds or ()
         ],
         restriction=asdict(test.restriction or ToolPatterns()),

@@ -115,7 +115,6 @@ class PolicySettings:
             http = replace(
                 http,
                 token_file=http.token_file and convert(http.token_file),
-                pinned_certificate=http.pinned_certificate and convert(http.pinned_certificate),
                 unix_socket=http.unix_socket and convert(http.unix_socket),
             )
         return replace(self, file=self.file and convert(self.file), http=http)
@@ -125,7 +124,7 @@ class PolicySettings:
         """The path of each file that the policy reads when it is loaded, by key."""
         paths = {"file": self.file}
         if self.http is not None:
-            paths |= {"token_file": self.http.token_file, "pinned_certificate": self.http.pinned_certificate}
+            paths["token_file"] = self.http.token_file
         return {key: path for key, path in paths.items() if path is not None}
 
     @property

@@ -25,6 +25,7 @@ everything else.
 
 MAX_ACTIVE_PROPOSALS: Final = 100_000
 MAX_PENDING_CALLS: Final = 10_000
+MAX_ATTESTATION_INTERVAL_MS: Final = 10_000
 MAX_AUDIT_LOG_MIB: Final = 2**24
 MAX_EVIDENCE_DAYS: Final = 36_500
 MAX_LIMIT_WINDOW_DAYS: Final = 366
@@ -103,16 +104,11 @@ class ClusterRules:
 
     The valid range is 100 to 600,000.
     """
-    attestation_interval_ms: int = 10_000
-    """The interval at which voters attest that the status list is current, in milliseconds.
-
-    The valid range is 100 to 3,600,000.
-    """
     max_status_list_age_ms: int = 60_000
     """The age in milliseconds beyond which gates treat the status list as stale and deny all agents.
 
     This is how long agents keep running during a cluster outage, and also how long a mirror can hide a decision. It
-    must be at least four times both `attestation_interval_ms` and `max_clock_skew_ms`, and at most one week.
+    must be at least four times `max_clock_skew_ms`, and at most one week.
     """
     permit_ttl_ms: int = 30_000
     """The time for which a permit is valid after it was requested, in milliseconds (1,000 to 600,000).
@@ -176,14 +172,12 @@ class ClusterRules:
 
     def _require_list_age(self) -> None:
         _require_range("max_clock_skew_ms", self.max_clock_skew_ms, 100, 600_000)
-        _require_range("attestation_interval_ms", self.attestation_interval_ms, 100, 3_600_000)
         _require_range("max_status_list_age_ms", self.max_status_list_age_ms, 1, MAX_LIFETIME_MS)
-        least_ms = 4 * max(self.max_clock_skew_ms, self.attestation_interval_ms)
+        least_ms = 4 * self.max_clock_skew_ms
         if self.max_status_list_age_ms < least_ms:
             raise ValueError(
-                f"max_status_list_age_ms must be at least {least_ms} (four times the larger of "
-                f"attestation_interval_ms and max_clock_skew_ms); with {self.max_status_list_age_ms}, gates "
-                "could deny agents while the cluster is healthy"
+                f"max_status_list_age_ms must be at least {least_ms} (four times max_clock_skew_ms); with "
+                f"{self.max_status_list_age_ms}, gates could deny agents while the cluster is healthy"
             )
 
     def _require_retention(self) -> None:
@@ -215,6 +209,14 @@ class ClusterRules:
                     f"to change the rules again. Set approval.actions.{GOVERNANCE}.{limit}_ms to at least "
                     f"{MIN_GOVERNANCE_WINDOW_MS}, or to 0"
                 )
+
+    @property
+    def attestation_interval_ms(self) -> int:
+        """The interval at which voters attest that the status list is current, in milliseconds.
+
+        It is at most a quarter of `max_status_list_age_ms`, so that one missed attestation does not block agents.
+        """
+        return min(MAX_ATTESTATION_INTERVAL_MS, self.max_status_list_age_ms // 4)
 
     @property
     def voting(self) -> VotingRules:

@@ -203,7 +203,7 @@ def test_policy_test_with_crashing_policy_fails_every_test(run_policy: RunPolicy
         'tool = "a", expect = "deny", conversation = [{ tool = "b" }]',
         'tool = "a", expect = "deny", conversation = [{ user = "b", result = "c" }]',
         'action = "a", expect = "none", evidence.x = nan',
-        'action = "a", expect = "none", window_ms = -1',
+        'tool = "a", expect = "allow", refusals = -1',
         f'action = "a", expect = "none", evidence.x = "{"x" * 65_536}"',
     ],
     ids=lambda test: test[:80],

@@ -41,7 +41,6 @@ kind = "file"
 file = "policy.toml"
 [timing]
 idle_timeout_ms = 1000
-retransmit_ms = 100
 [log]
 level = "debug"
 [peers]
@@ -55,7 +54,7 @@ def test_parse_config_with_all_tables_returns_their_values() -> None:
         id="node-1",
         listen="127.0.0.1:7001",
         policy=PolicySettings(PolicyKind.FILE, file="policy.toml"),
-        timing=TimingSettings(1000, 100),
+        timing=TimingSettings(1000),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
         pinned_keys={"pager.2": "0123456789abcdef" * 4},
@@ -66,7 +65,7 @@ def test_parse_config_with_only_required_keys_uses_defaults() -> None:
     config = parse_config(HEAD, "x")
     assert config == NodeConfig("node-1", "127.0.0.1:7001")
     assert config.policy == PolicySettings(PolicyKind.MANUAL, None, None)
-    assert dataclasses.astuple(config.timing) == (800, 200)
+    assert config.timing.idle_timeout_ms == 800
     assert (config.log, dict(config.peers)) == (LogSettings("info", "text"), {})
 
 
@@ -304,7 +303,7 @@ def test_settings_constructor_with_invalid_value_raises_config_error() -> None:
         lambda: NodeConfig("node-1", "a"),
         lambda: PolicySettings(PolicyKind.FILE),
         lambda: PolicySettings(PolicyKind.FILE, file="\ud800"),
-        lambda: TimingSettings(retransmit_ms=-1),
+        lambda: TimingSettings(idle_timeout_ms=-1),
         lambda: LogSettings("loud"),
         lambda: MonitoringSettings("9101"),
         lambda: NodeConfig("node-1", "a:1", peers={"node-1": "a:2"}),

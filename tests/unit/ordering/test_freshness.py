@@ -148,11 +148,14 @@ def test_attestation_is_rejected_unless_sent_inside_a_heartbeat() -> None:
             read_message(encode(message))
 
 
-@pytest.mark.parametrize("rule", ["attestation_interval_ms", "max_clock_skew_ms"])
-def test_too_short_max_status_list_age_is_rejected(rule: str) -> None:
-    longer: dict[str, Any] = {rule: 15_001}
+def test_too_short_max_status_list_age_is_rejected() -> None:
     with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
-        ClusterRules(**longer)
+        ClusterRules(max_clock_skew_ms=15_001)
+
+
+@pytest.mark.parametrize(("age_ms", "interval_ms"), [(400, 100), (20_000, 5_000), (3_600_000, 10_000)])
+def test_attestation_interval_fits_four_times_into_the_maximum_age(age_ms: int, interval_ms: int) -> None:
+    assert ClusterRules(max_clock_skew_ms=100, max_status_list_age_ms=age_ms).attestation_interval_ms == interval_ms
 
 
 def test_attestation_is_due_after_the_clock_was_set_back() -> None:

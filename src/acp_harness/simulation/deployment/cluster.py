@@ -110,7 +110,7 @@ RULES: Final = ClusterRules(
 """Quotas that an attacker reaches quickly. All times have their defaults."""
 
 
-TIMING: Final = TimingSettings(idle_timeout_ms=2_000, retransmit_ms=500)
+TIMING: Final = TimingSettings(idle_timeout_ms=2_000)
 """Slow heartbeats, which would otherwise be most of a run's work."""
 
 RESTART_SECONDS: Final = 2.0

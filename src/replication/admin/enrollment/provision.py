@@ -152,11 +152,8 @@ def provision_cluster(
 
 def _timing_on_one_machine(nodes: int) -> TimingSettings:
     """Return timing settings that are slowed down for large clusters whose nodes share a few CPUs."""
-    defaults = TimingSettings()
     scale = max(1, nodes // 8)
-    return replace(
-        defaults, idle_timeout_ms=scale * defaults.idle_timeout_ms, retransmit_ms=scale * defaults.retransmit_ms
-    )
+    return TimingSettings(scale * TimingSettings().idle_timeout_ms)
 
 
 def _enroll(

@@ -428,7 +428,7 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
 
 def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str]:
     """Return a settings file with all of a node's tables, and the policy's files, by file name."""
-    names = {"file": COPY_DIRECTORY, "token_file": TOKEN_FILE, "pinned_certificate": "policy-server.crt"}
+    names = {"file": COPY_DIRECTORY, "token_file": TOKEN_FILE}
     renamed = {path: names[key] for key, path in config.policy.files.items()}
     policy = config.policy.with_paths(lambda path: renamed.get(path) or str(node_dir.path.absolute() / path))
     files = {name: _read_text(node_dir.path / path) for path, name in renamed.items() if name != COPY_DIRECTORY}

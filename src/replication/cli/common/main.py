@@ -157,10 +157,6 @@ COMMANDS: Final[Commands] = {
         ),
         "policy reload": (".agents.policy_reload:reload", "Activate an edited policy without a restart."),
         "policy limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
-        "policy pin": (
-            ".agents.policy_pin:pin",
-            "Print the pin of a policy server's public key, for `policy.http.pinned_keys`.",
-        ),
         "mcp": (
             "",
             """Protect Model Context Protocol (MCP) servers.

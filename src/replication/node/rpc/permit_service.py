@@ -55,7 +55,7 @@ from replication.node.verdicts.permit_quotas import (
     ProblemCounter,
     RequestPool,
 )
-from replication.node.verdicts.recorder import Recorder, RecordingFiles
+from replication.node.verdicts.recorder import MAX_RECORDING_BYTES, Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.checks.explanations import explain
@@ -209,8 +209,7 @@ class PermitService:
         self._transcripts = TranscriptPool(memory.transcript_bytes)
         self._recorder: Recorder | None = None
         if config.permits.record:
-            max_bytes = config.permits.max_recording_mib * 2**20
-            files = RecordingFiles(checked.node_dir.recordings, max_bytes, lambda: volume().spare_bytes)
+            files = RecordingFiles(checked.node_dir.recordings, MAX_RECORDING_BYTES, lambda: volume().spare_bytes)
             self._recorder = Recorder(files, self.problems, memory.recorder_bytes)
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False

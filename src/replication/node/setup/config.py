@@ -37,7 +37,6 @@ MAX_CONFIG_BYTES: Final = 256 * 1024
 
 TIMING_RANGES: Final = {
     "idle_timeout_ms": (50, 600_000),  # Below two round trips, a healthy coordinator appears to have failed.
-    "retransmit_ms": (10, 60_000),
 }
 """The valid range of each key in `[timing]`, in milliseconds, including both ends."""
 
@@ -86,8 +85,6 @@ class TimingSettings:
 
     On a slow network or disk, the node extends this timeout automatically, based on how long blocks take to commit.
     """
-    retransmit_ms: int = 200
-    """The time after which the node retransmits an unanswered message, in milliseconds (10 to 60,000)."""
 
     def __post_init__(self) -> None:
         for name, (low, high) in TIMING_RANGES.items():
@@ -137,13 +134,8 @@ class PermitSettings:
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
 
-    Only recognized secrets are masked.
-    """
-    max_recording_mib: int = 1024
-    """The size limit of the recordings, in MiB (1 to 16,777,216).
-
-    The recordings take at most half of the space that the audit log does not need.
-    At the limit, the node deletes the oldest file of the largest account of the largest enforcement point.
+    Only recognized secrets are masked. The recordings take at most 1 GiB, and at most half of the space that the audit
+    log does not need. The node then deletes the oldest file of the largest account of the largest enforcement point.
     """
 
     def __post_init__(self) -> None:
@@ -155,7 +147,6 @@ class PermitSettings:
             "commit_interval_seconds": 60,
             "retention_days": 36_500,
             "max_log_mib": 2**24,
-            "max_recording_mib": 2**24,
         }
         # The verdict log is trimmed between batches, and one batch of large calls would overflow a smaller log.
         minimums = {"max_log_mib": 16}
@@ -222,9 +213,9 @@ class NodeConfig:
     listen: str
     """The address of the gRPC server for clients and peers, as `HOST:PORT`."""
     policy: PolicySettings = field(default_factory=PolicySettings)
-    """The policy that decides how this node votes: manual, cel, python or approvers.
+    """The policy that decides how this node votes: manual, file, python or http.
 
-    A CEL or Python policy can also follow a group of approvers.
+    Each kind can also follow a group of approvers.
     """
     timing: TimingSettings = TimingSettings()
     """Timeouts of the ordering protocol, in milliseconds."""

@@ -28,6 +28,9 @@ from replication.node.verdicts.permit_quotas import REQUEST_OVERHEAD_BYTES, Prob
 from replication.schema.permits import PermitRequest
 from replication.schema.recordings import RecordingEncoder
 
+MAX_RECORDING_BYTES: Final = 2**30
+"""The size limit of all recordings of a node."""
+
 FILE_FRACTION: Final = 16
 """An account's file is closed when it has grown by one part in this many of the size limit."""
 
@@ -83,7 +86,7 @@ class RecordingFiles:
         """
         self._resize()
         if len(request.line) + (0 if transcript is None else transcript.size) > self._max_bytes // 4:
-            raise ValueError("the call is too large for permits.max_recording_mib or for the volume's spare space")
+            raise ValueError("the call is too large for the space that the recordings may use")
         owner = "-".join(sha256(name.encode()).hexdigest()[:16] for name in (request.enforcer, request.account))
         file = self._files.pop(owner, None)  # After a failure, the account's next call starts a new file.
         if file is None or file.size >= file.max_size or not file.path.exists():

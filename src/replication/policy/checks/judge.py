@@ -214,8 +214,8 @@ def _create_agent(settings: JudgeSettings) -> Any:
 
 def _provider_options(settings: JudgeSettings) -> dict[str, Any]:
     options: dict[str, Any] = {}
-    if (api_key := _read_api_key(settings)) is not None:
-        options["api_key"] = api_key
+    if settings.api_key_file is not None:
+        options["api_key"] = _read_api_key(settings.api_key_file)
     if settings.base_url is not None:
         options["base_url"] = settings.base_url
         if settings.base_url.lower().startswith("http:"):
@@ -226,16 +226,8 @@ def _provider_options(settings: JudgeSettings) -> dict[str, Any]:
     return options
 
 
-def _read_api_key(settings: JudgeSettings) -> str | None:
-    if settings.api_key_file is not None:
-        source = f"the file {settings.api_key_file}"
-        content = read_file(settings.api_key_file, MAX_KEY_BYTES, PolicyError, "Check judge.api_key_file.")
-        api_key = content.decode(errors="replace").strip()
-    elif settings.api_key_env is not None:
-        source = f"the environment variable {settings.api_key_env}"
-        api_key = os.environ.get(settings.api_key_env, "").strip()
-    else:
-        return None
+def _read_api_key(path: str) -> str:
+    api_key = read_file(path, MAX_KEY_BYTES, PolicyError, "Check judge.api_key_file.").decode(errors="replace").strip()
     if not api_key:
-        raise PolicyError(f"The judge has no API key, because {source} is empty or not set. Put the key there.")
+        raise PolicyError(f"The judge has no API key, because the file {path} is empty. Put the key there.")
     return api_key

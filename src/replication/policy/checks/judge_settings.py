@@ -29,10 +29,8 @@ class JudgeSettings:
     """The model as Pydantic AI names it, `PROVIDER:MODEL`. Use `openai-chat:MODEL` for an OpenAI-compatible server."""
     base_url: str | None = None
     """The URL of the provider's API, if it is not the default. It must use HTTPS, except on a loopback address."""
-    api_key_env: str | None = None
-    """The environment variable that holds the API key. By default, the provider's usual variable is used."""
     api_key_file: str | None = None
-    """The absolute path of a file that holds the API key, as an alternative to `api_key_env`."""
+    """The absolute path of a file with the API key. By default, the provider's environment variable is used."""
     instructions: str = ""
     """Additional instructions, such as a description of what the agent is meant to do."""
     may_clear_origin: bool = False
@@ -53,13 +51,9 @@ class JudgeSettings:
             reject_setting("model", self.model, 'it must be "PROVIDER:MODEL", such as "openai-chat:llama3"')
         if self.base_url is not None:
             require_protected_url("base_url", self.base_url)
-        if self.api_key_env is not None and not self.api_key_env.isidentifier():
-            # The value may be the key itself, so the message does not show it.
-            reject_setting("api_key_env", "...", "it must be the name of an environment variable, not the key")
         if self.api_key_file is not None and not PurePath(self.api_key_file).is_absolute():
+            # The value may be the key itself, so the message does not show it.
             reject_setting("api_key_file", "...", "it must be the absolute path of a file that holds the key")
-        if self.api_key_file is not None and self.api_key_env is not None:
-            reject_setting("api_key_file", self.api_key_file, "api_key_env is also set; remove one of the two")
         if not 0.1 <= self.timeout_seconds <= 300:
             reject_setting("timeout_seconds", self.timeout_seconds, "it must be a number from 0.1 to 300")
         if not 1000 <= self.max_input_characters <= 4_000_000:

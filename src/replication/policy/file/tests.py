@@ -18,7 +18,7 @@ _CALL_ANSWERS: Final = ("allow", "deny", "review", "invalid")
 _PROPOSAL_ANSWERS: Final = ("approve", "reject", "abstain", "none")
 
 _CALL_KEYS: Final = ("args", "agent", "context", "request", "conversation", "enforcer", "refusals")
-_PROPOSAL_KEYS: Final = ("target", "evidence", "proposer", "window_ms", "expiry_ms", "restriction", "released_holds")
+_PROPOSAL_KEYS: Final = ("target", "evidence", "proposer", "restriction", "released_holds")
 
 _Count = Annotated[int, Meta(ge=0)]
 
@@ -75,8 +75,6 @@ class EndedHold(ToolPatterns):
 
     action: Literal["quarantine", "terminate", "restrict"]
     """The kind of hold."""
-    proposal_id: str = "prop-0001"
-    """The proposal that created the hold."""
     pending: bool = False
     """Whether the hold is still being voted on."""
 
@@ -116,10 +114,6 @@ class PolicyTest:
     """The evidence of the proposal."""
     proposer: str | None = None
     """The voter that makes the proposal. The default is "node-1"."""
-    window_ms: _Count | None = None
-    """The proposal's voting window in milliseconds."""
-    expiry_ms: _Count | None = None
-    """The proposal's lifetime in milliseconds."""
     restriction: ToolPatterns | None = None
     """The tools that a proposed restriction covers."""
     released_holds: tuple[EndedHold, ...] | None = None

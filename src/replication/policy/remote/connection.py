@@ -7,7 +7,6 @@ trusts no certificate authority, follows no redirect, and takes no proxy from th
 from __future__ import annotations
 
 import json
-import os
 import ssl
 from base64 import b64encode
 from collections.abc import Collection, Mapping
@@ -19,7 +18,6 @@ from typing import Any, Final, TypeVar
 import httpx2
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from replication._util.files import read_file
@@ -31,7 +29,6 @@ T = TypeVar("T")
 
 MAX_ANSWER_BYTES: Final = 64 * 1024
 MAX_TOKEN_BYTES: Final = 8 * 1024
-MAX_CERTIFICATE_BYTES: Final = 256 * 1024
 
 KEEP_ALIVE_SECONDS: Final = 30
 """The time for which a voter keeps an idle connection."""
@@ -45,15 +42,6 @@ def pin_of(certificate: x509.Certificate) -> str:
     """Return the pin of a TLS certificate's public key: the digest of its SubjectPublicKeyInfo (RFC 7469)."""
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return PIN_PREFIX + b64encode(sha256(key).digest()).decode()
-
-
-def read_pin(path: str | os.PathLike[str], hint: str) -> str:
-    """Return the pin of the first TLS certificate in a file, raising `PolicyError` with `hint` if the file has none."""
-    content = read_file(path, MAX_CERTIFICATE_BYTES, PolicyError, hint)
-    try:
-        return pin_of(x509.load_pem_x509_certificate(content))
-    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
-        raise PolicyError(f"{path} has no TLS certificate in PEM format. {hint}") from error
 
 
 def _read_token(path: Path) -> str:
@@ -93,7 +81,7 @@ class Server:
     """A policy server, with a pool of connections.
 
     Raises:
-        PolicyError: The token file or the pinned TLS certificate cannot be read.
+        PolicyError: The token file cannot be read.
     """
 
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
@@ -101,10 +89,7 @@ class Server:
         if settings.token_file is not None:
             token = _read_token(node_dir / settings.token_file)
             self._headers["Authorization"] = f"Bearer {token}"
-        pins = set(settings.pinned_keys)
-        if settings.pinned_certificate is not None:
-            pins.add(read_pin(node_dir / settings.pinned_certificate, "Check policy.http.pinned_certificate."))
-        tls = _pinned_context(pins) if pins else tls_context(uses_tls=False)
+        tls = _pinned_context(settings.pinned_keys) if settings.pinned_keys else tls_context(uses_tls=False)
         unix_socket = None if settings.unix_socket is None else str(node_dir / settings.unix_socket)
         # The node bounds the requests of each account. A limit here would make accounts wait for each other.
         limits = httpx2.Limits(max_connections=None, max_keepalive_connections=32, keepalive_expiry=KEEP_ALIVE_SECONDS)

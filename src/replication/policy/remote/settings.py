@@ -38,12 +38,7 @@ class HttpSettings:
     pinned_keys: tuple[str, ...] = ()
     """The public keys that the server may use, each as `sha256//BASE64`, like `curl --pinnedpubkey`.
 
-    HTTPS needs them or `pinned_certificate`. The voter trusts no certificate authority.
-    """
-    pinned_certificate: str | None = None
-    """The path of a TLS certificate (PEM) whose public key the server may use, in addition to `pinned_keys`.
-
-    The path is absolute or relative to the node directory. The voter reads the file whenever it loads the policy.
+    HTTPS needs them. The voter trusts no certificate authority.
     """
     unix_socket: str | None = None
     """The path of a Unix socket to connect to instead of the URL's host, absolute or relative to this key's file."""
@@ -60,15 +55,14 @@ class HttpSettings:
     def __post_init__(self) -> None:
         require_one_of("protocol", self.protocol, tuple(HttpProtocol))
         url = require_protected_url("url", self.url)
-        if url.scheme == "https" and not self.pinned_keys and self.pinned_certificate is None:
-            reject_setting("url", self.url, "HTTPS needs pinned_keys; `acp policy pin CERTIFICATE` prints the value")
-        for key in ("pinned_keys", "pinned_certificate"):
-            if url.scheme == "http" and getattr(self, key):
-                reject_setting(key, getattr(self, key), "plain HTTP has no key to check; use an https URL")
+        if url.scheme == "https" and not self.pinned_keys:
+            reject_setting("url", self.url, "HTTPS needs pinned_keys, with the digest of the server's public key")
+        if url.scheme == "http" and self.pinned_keys:
+            reject_setting("pinned_keys", self.pinned_keys, "plain HTTP has no key to check; use an https URL")
         for pin in self.pinned_keys:
             if _PIN.fullmatch(pin) is None:
-                reject_setting("pinned_keys", pin, "it must be sha256//BASE64, as `acp policy pin` prints it")
-        for key in ("pinned_certificate", "unix_socket", "token_file"):
+                reject_setting("pinned_keys", pin, "it must be sha256//BASE64, as for `curl --pinnedpubkey`")
+        for key in ("unix_socket", "token_file"):
             path = getattr(self, key)
             if path is not None and not (path and path.isprintable()):
                 reject_setting(key, path, "it must be the path of a file")
