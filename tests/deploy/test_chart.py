@@ -162,6 +162,7 @@ def test_trial_containers_see_only_their_own_token_and_volume(releases: Releases
         (name, container): secrets_of(pod, container) for name, pod in trial.items() for container in containers(pod)
     }
     assert {place: secrets for place, secrets in mounted.items() if secrets} == {
+        ("acp-issuer", "issuer"): {"acp-discovery"},
         ("acp-node", "join"): {"acp-node-tokens"},
         ("acp-publisher", "join"): {"acp-publisher-token"},
         ("acp-console", "join"): {"acp-console-token"},
@@ -177,7 +178,8 @@ def test_issuer_role_covers_only_secrets_of_its_release(releases: Releases) -> N
     for mode in ("trial", "issuer"):
         [rule] = releases[mode]["Role/acp-issuer"]["rules"]
         own = {name for name in releases[mode] if name.startswith("Secret/")}
-        assert {f"Secret/{name}" for name in rule["resourceNames"]} == own
+        assert {f"Secret/{name}" for name in rule["resourceNames"]} == own - {"Secret/acp-discovery"}
+        assert [subject["name"] for subject in releases[mode]["RoleBinding/acp-issuer"]["subjects"]] == ["acp-issuer"]
         assert rule["verbs"] == ["get", "patch"]
         assert not any("data" in releases[mode][name] for name in own), "Helm's release record must have no secret"
 

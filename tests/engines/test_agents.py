@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+import jwt
 import pytest
 from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Result, Steps, wait_until
 
+from replication.issuer.errors import TokenExpiredError, TokenMismatchError
 from replication.sandbox.supervisor import DECIDED
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
@@ -32,6 +35,23 @@ TITLES = (
     "As one voter's administrator",
     "As the agents' administrator",
 )
+
+ADMIT = "1. Admit the service account"
+SCALE = "5. Scale the agent"
+
+POLICY = '[tools.refund]\nlimit = { max = 7, window = "24h" }\n'
+REQUEST_REFUNDS = f"""
+from agent_consensus import PermitClient
+from agent_consensus.errors import PermitDeniedError
+
+client = PermitClient()
+for _ in range(2):
+    try:
+        client.permit({AGENT!r}, "refund", {{}}, messages=[{{"role": "user", "content": "Refund me."}}], wait=False)
+        print("allowed")
+    except PermitDeniedError:
+        print("denied")
+"""
 
 FIND_SECRETS = r"""
 grep -rIlsE '^(-----BEGIN .*PRIVATE KEY|acp1\.[A-Za-z0-9_-]{40}|eyJ[A-Za-z0-9_-]{20,}\.)' \
@@ -66,9 +86,17 @@ class Administrator:
         """Run `acp` in this administrator's voter pod, and return its JSON output."""
         return json.loads(self.run(f"kubectl exec acp-node-1 -- acp {arguments} --json").stdout)
 
+    def pods(self, agent: str) -> Any:
+        return json.loads(self.run(f"kubectl get pods -l app.kubernetes.io/name={agent} -o json").stdout)["items"]
+
     def pod(self, agent: str) -> Any:
-        (pod,) = json.loads(self.run(f"kubectl get pods -l app.kubernetes.io/name={agent} -o json").stdout)["items"]
-        return pod
+        """Return an agent's pod, once it is the only one."""
+        return wait_until(lambda: len(pods := self.pods(agent)) == 1 and pods[0], f"{agent} has one pod")
+
+    def service_account_token(self, agent: str, audience: str = f"$(jq -r .audience {AGENT}.json)") -> str:
+        """Return a token for an agent's pod, with the shortest lifetime that Kubernetes allows."""
+        binding = f"--bound-object-kind Pod --bound-object-name {self.pod(agent)['metadata']['name']}"
+        return self.run(f"kubectl create token {agent} --audience {audience} --duration 10m {binding}").stdout.strip()
 
 
 @dataclass(frozen=True)
@@ -91,6 +119,19 @@ class Deployment:
             return voter.follow(heading, block, PROPOSAL=proposal)
 
         self.each_voter(vote, VOTERS[:3])
+
+    def release(self) -> None:
+        """Release the agent, and restart it."""
+        heading = "4. Release the agent"
+        self.approve(self.voters["node-1"].follow(heading, 0).find(f"^{PROPOSAL_ID}$"), heading, 1)
+        self.agents.follow(heading, 2)
+        self.agents.pod(AGENT)
+        wait_until(lambda: self.agents.run(f"kubectl logs deployment/{AGENT} | grep allowed"), "it has a permit")
+
+    def join_with(self, token: str) -> Result:
+        """Try to join as the agent with a service account token, from a voter's pod."""
+        join = f"acp join $(jq -r .token {AGENT}.json) --service-account-token /dev/stdin --dir $(mktemp -up /tmp)"
+        return self.voters["node-1"].run(f"kubectl exec --stdin acp-node-1 -- {join}", stdin=token, check=False)
 
 
 def service_address(service: str, namespace: str, port: int) -> str:
@@ -144,14 +185,18 @@ def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str]
     voters = {name: administrator(name, NAME=name, ADDRESS=addresses[name]) for name in VOTERS}
     deployment = Deployment(issuer, voters, administrator("pods"))
 
-    issuer.follow("1. Install the issuer", page=CLUSTER_GUIDE)
-    deployment.each_voter(lambda voter: voter.follow("2. Install each voter", page=CLUSTER_GUIDE))
+    # With this lifetime, the second agent's sidecar renews its certificate several times during the tests.
+    lifetime = {"mode=issuer": "mode=issuer --set issuer.certificateLifetime=4m"}
+    issuer.guides[CLUSTER_GUIDE].run("1. Install the issuer", replace=lifetime, timeout=600)
+    kubernetes.workstation.write(f"{checkout}/limit.json", json.dumps({"node": {"files": {"policy.toml": POLICY}}}))
+    policy = {"mode=voter": "mode=voter --values limit.json"}
+    deployment.each_voter(lambda voter: voter.guides[CLUSTER_GUIDE].run("2. Install each voter", replace=policy))
     compare = "3. Compare the cluster ID"
     logs = deployment.each_voter(lambda voter: voter.follow(compare, 0, page=CLUSTER_GUIDE))
     (cluster_id,) = {log.find(r"Cluster ID: (\S+)") for log in logs}
     deployment.each_voter(lambda voter: voter.follow(compare, 1, page=CLUSTER_GUIDE, CLUSTER_ID=cluster_id))
 
-    issuer.follow("1. Create a token")
+    issuer.follow(ADMIT, NAMESPACE=deployment.agents.namespace)
     assert "allowed: read_ticket" in deployment.agents.follow("2. Start the agent").output
     return deployment
 
@@ -160,15 +205,10 @@ def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str]
 def bystander(deployment: Deployment) -> Iterator[PermitProbe]:
     """A client in the pod of a second agent, which is made from the same manifest."""
     agents = deployment.agents
-    create = f"acp admin issuer token enforcer {BYSTANDER} --agent {BYSTANDER}"
-    token = deployment.issuer.run(f"kubectl exec acp-issuer-0 -- {create}").stdout
-    agents.run(f"kubectl create secret generic {BYSTANDER}-token --from-file=token=/dev/stdin", stdin=token)
-    agents.run(f"""
-        kubectl create configmap {BYSTANDER} --from-file=deploy/examples/kubernetes/agent.py
-        sed "s|image: |image: $REGISTRY/|; s/{AGENT}/{BYSTANDER}/g" deploy/examples/kubernetes/agent.yaml |
-            kubectl apply --filename -
-        kubectl rollout status deployment/{BYSTANDER}
-    """)
+    rename = {AGENT: BYSTANDER}
+    deployment.issuer.guides[AGENT_GUIDE].run(ADMIT, replace=rename, env={"NAMESPACE": agents.namespace})
+    rename["sed -e"] = f"sed -e s/{AGENT}/{BYSTANDER}/g -e"
+    agents.guides[AGENT_GUIDE].run("2. Start the agent", replace=rename, timeout=600)
     python = f"kubectl exec --stdin deployment/{BYSTANDER} --container agent -- python"
     with PermitProbe(agents.workstation, python, SOCKET, agent=BYSTANDER, env=agents.environment) as probe:
         yield probe
@@ -184,12 +224,33 @@ def no_refusals(bystander: PermitProbe) -> Iterator[None]:
     assert bystander.refusals[earlier:] == []
 
 
+@pytest.fixture(scope="module")
+def early_token(deployment: Deployment) -> str:
+    """A service account token of the agent, which expires while the other tests run."""
+    return deployment.agents.service_account_token(AGENT)
+
+
+def test_join_with_another_service_account_or_audience_is_refused(deployment: Deployment, early_token: str) -> None:
+    agents = deployment.agents
+    assert deployment.join_with(early_token).code == 0
+    for token in (
+        agents.service_account_token(BYSTANDER),
+        agents.service_account_token(AGENT, "https://kubernetes.default.svc"),
+    ):
+        assert f"[{TokenMismatchError.reason}]" in deployment.join_with(token).stderr
+
+
+def test_issuer_container_cannot_read_the_root_ca(deployment: Deployment) -> None:
+    token = "$(kubectl exec acp-issuer-0 -- cat /var/run/secrets/kubernetes.io/serviceaccount/token)"
+    assert "Forbidden" in deployment.issuer.run(f"kubectl --token {token} get secret acp-root-ca", check=False).stderr
+
+
 def test_agent_container_has_no_secret_and_cannot_change_its_status_list(deployment: Deployment) -> None:
     def run(container: str, script: str, agent: str = AGENT) -> Result:
         command = f"kubectl exec --stdin deployment/{agent} --container {container} -- sh"
         return deployment.agents.run(command, stdin=script, check=False)
 
-    assert "enforcer.key" in run("sidecar", FIND_SECRETS).stdout
+    assert {"enforcer.key", "token"} <= {path.split("/")[-1] for path in run("sidecar", FIND_SECRETS).stdout.split()}
     assert run("agent", FIND_SECRETS, BYSTANDER) == Result(0, "", "")
     for path in ("/status/gate/head.json", "/status/genesis.json", "/run/acp/sidecar.sock"):
         assert run("agent", f"test -e {path} && ! rm -f {path} && ! touch {path}").code == 0
@@ -244,24 +305,29 @@ def test_agent_that_misbehaves_while_a_voter_is_deleted_is_quarantined_and_stopp
     assert wait_until(lambda: approvals(deleted, hold["proposal_id"]), "the voter has caught up") == survivors
 
 
-def test_agent_after_a_release_runs_in_a_new_pod_without_a_token(deployment: Deployment) -> None:
-    heading = "4. Release the agent"
+def test_agent_after_a_release_runs_in_a_new_pod(deployment: Deployment) -> None:
     old_pod = deployment.agents.pod(AGENT)["metadata"]["uid"]
-    proposal = deployment.voters["node-1"].follow(heading, 0).find(f"^{PROPOSAL_ID}$")
-    deployment.approve(proposal, heading, 1)
-    deployment.agents.follow(heading, 2)
-
-    wait_until(lambda: deployment.agents.run(f"kubectl logs deployment/{AGENT} | grep allowed"), "it has a permit")
+    deployment.release()
     assert deployment.agents.pod(AGENT)["metadata"]["uid"] != old_pod
-    assert deployment.agents.run(f"kubectl get secret {AGENT}-token --ignore-not-found").stdout == ""
 
 
-def test_agent_whose_volume_is_lost_joins_again_with_a_new_token(deployment: Deployment) -> None:
+def test_five_replicas_share_one_limit_and_one_quarantine(deployment: Deployment, kubernetes: Kubernetes) -> None:
     agents = deployment.agents
-    agents.run(f"kubectl delete deployment/{AGENT} pvc/{AGENT} configmap/{AGENT} --cascade=foreground")
-    replace = {f"--agent {AGENT}": f"--agent {AGENT} --replace"}
-    deployment.issuer.guides[AGENT_GUIDE].run("1. Create a token", replace=replace)
-    assert "allowed: read_ticket" in agents.follow("2. Start the agent").output
+    agents.follow(SCALE, 0)
+    pods = agents.pods(AGENT)
+    wait_until(lambda: sum(is_agent_running(kubernetes, pod) for pod in pods) == 5, "five agents are running")
+    assert agents.run("kubectl get secrets,persistentvolumeclaims --output name").stdout == ""
+
+    runs = [agents.run(f"kubectl exec -i {pod['metadata']['name']} -- python", stdin=REQUEST_REFUNDS) for pod in pods]
+    assert [outcome for run in runs for outcome in run.stdout.split()] == ["allowed"] * 7 + ["denied"] * 3
+
+    deployment.approve(deployment.voters["node-1"].acp(f"propose quarantine {AGENT}")["id"], "4. Release the agent", 1)
+    wait_until(lambda: [last_exit_code(pod) for pod in agents.pods(AGENT)] == [DECIDED] * 5, "all have stopped", 300)
+    assert not any(is_agent_running(kubernetes, pod) for pod in pods)
+
+    agents.follow(SCALE, 1)
+    deployment.release()
+    assert agents.run(f"kubectl exec -i deployment/{AGENT} -- python", stdin=REQUEST_REFUNDS).stdout == "denied\n" * 2
 
 
 def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Deployment, image: str) -> None:
@@ -360,6 +426,16 @@ def test_voter_publishes_the_status_list_with_a_viewers_token(deployment: Deploy
     voter.follow(heading, 1, page=CLUSTER_GUIDE)
 
     assert re.search(r"^ok \S+/head.json", voter.run("helm test acp --logs").stdout, re.MULTILINE)
+
+
+def test_join_with_an_expired_token_is_refused_while_a_pod_keeps_renewing(
+    deployment: Deployment, early_token: str
+) -> None:
+    expires = jwt.decode(early_token, options={"verify_signature": False})["exp"]
+    wait_until(lambda: time.time() > expires, "the token has expired", 600)
+
+    assert f"[{TokenExpiredError.reason}]" in deployment.join_with(early_token).stderr
+    assert deployment.issuer.run("kubectl logs acp-issuer-0").stdout.count(f"of {BYSTANDER}, key:") >= 3
 
 
 def test_guide_has_no_block_that_the_tests_skip(deployment: Deployment) -> None:

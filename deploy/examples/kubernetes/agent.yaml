@@ -1,25 +1,17 @@
 # The agent support-bot, with a sidecar that holds the key. The guide is deploy/docs/operate/kubernetes-agents.md.
 #
-# The manifest needs the Secret support-bot-token with a join token, and the ConfigMap support-bot with agent.py.
-
-# A join token works once, so the sidecar's key must outlive the pod.
+# The manifest needs the ConfigMap support-bot with agent.py. Replace the two placeholders in capital letters with the
+# output of `acp admin issuer token`. Neither value is secret.
 apiVersion: v1
-kind: PersistentVolumeClaim
+kind: ServiceAccount
 metadata:
   name: support-bot
-spec:
-  accessModes: [ReadWriteOncePod]
-  resources:
-    requests: {storage: 1Gi}
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: support-bot
 spec:
-  # Only one pod can use the volume.
-  replicas: 1
-  strategy: {type: Recreate}
   selector:
     matchLabels: {app.kubernetes.io/name: support-bot}
   template:
@@ -27,6 +19,7 @@ spec:
       labels: {app.kubernetes.io/name: support-bot}
       annotations: {kubectl.kubernetes.io/default-container: agent}
     spec:
+      serviceAccountName: support-bot
       automountServiceAccountToken: false
       enableServiceLinks: false
       # With a shared process namespace, the agent could read the sidecar's key through /proc.
@@ -37,15 +30,19 @@ spec:
         # Both containers need the same user, because only the sidecar's user can open the socket.
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001
-        # Otherwise each start makes the key group-readable, and the sidecar rejects it.
-        fsGroupChangePolicy: OnRootMismatch
+        # Do not set fsGroup. The kubelet would make the key group-readable, and the sidecar would reject it.
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # On a volume that has already joined, this container needs neither the token nor the issuer.
+        # Generates this pod's key, and gets a TLS certificate for it.
         - name: join
           image: agent-consensus:0.3.0
-          command: [acp, join, --wait, --role=enforcer, --token-file=/join/token, --dir=/var/lib/acp/enforcer]
+          command:
+            - acp
+            - join
+            - JOIN_TOKEN
+            - --service-account-token=/join/token
+            - --dir=/var/lib/acp/enforcer
+            - --wait
           securityContext: &restricted
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -78,6 +75,7 @@ spec:
           resources: *resources
           volumeMounts:
             - {name: data, mountPath: /var/lib/acp}
+            - {name: token, mountPath: /join, readOnly: true}
             - {name: socket, mountPath: /run/acp}
       containers:
         - name: agent
@@ -106,8 +104,12 @@ spec:
             - {name: program, mountPath: /app, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - {name: data, persistentVolumeClaim: {claimName: support-bot}}
-        - {name: token, secret: {secretName: support-bot-token, defaultMode: 0440, optional: true}}
+        - {name: data, emptyDir: {}}
+        # Never mount this volume in the agent's container. The token lets its holder get a TLS certificate.
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: "AUDIENCE", expirationSeconds: 600}
         - {name: socket, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
         - {name: program, configMap: {name: support-bot}}
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}}

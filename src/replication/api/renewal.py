@@ -17,11 +17,12 @@ import fcntl
 import logging
 import os
 import random
+import re
 import ssl
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from pathlib import Path
@@ -238,13 +239,15 @@ class Renewer:
         """Request, check and install a new certificate, which must improve on `current`."""
         paths = self.paths
         authorities = new_authorities or read_file(paths.ca_bundle, MAX_PEM_BYTES, RenewalError)
-        address = _issuer_address(self.directory)
+        issuer = _read_issuer_file(self.directory)
+        address = issuer.address
+        headers = issuer_headers(issuer.service_account_token, RenewalError)
         signing_key = SigningKey.load(paths.signing_key) if self._identity.role in SIGNING_ROLES else None
         finish_installation(paths)
         key = read_private(paths.tls_key) if signing_key is None else pki.create_csr(self._identity.name)[1]
         request = create_request(self._identity, key, signing_key, time.time_ns() // 1_000_000)
         with ThreadPoolExecutor(1) as thread:  # The calling thread may be running an event loop.
-            certificate = thread.submit(asyncio.run, _post(address, authorities, request)).result()
+            certificate = thread.submit(asyncio.run, _post(address, authorities, request, headers)).result()
         try:
             self._check_response(certificate, key, authorities, current)
         except CertificateError as error:
@@ -337,18 +340,33 @@ def _intermediate_key(certificate: bytes) -> list[str]:
     return [pki.public_key_digest(ca.public_key()) for ca in pki.load_chain(certificate)[1:]]
 
 
-def _issuer_address(directory: Path) -> str:
+def issuer_headers(service_account_token: str | None, error: type[OperatorError]) -> dict[str, str]:
+    """Return the headers for an authenticated issuer, with the service account token at the given path, if any.
+
+    Raises:
+        OperatorError: The file is unreadable or has no token. The class is `error`.
+    """
+    if service_account_token is None:
+        return REQUEST_HEADERS
+    hint = "Mount the pod's projected service account token at this path."
+    token = read_file(Path(service_account_token), MAX_RENEWAL_BYTES, error, hint).strip()
+    if not re.fullmatch(rb"[\w-]+\.[\w-]+\.[\w-]+", token):
+        raise error(f"{service_account_token} does not contain a service account token. {hint}")
+    return {**REQUEST_HEADERS, "Authorization": f"Bearer {token.decode('ascii')}"}
+
+
+def _read_issuer_file(directory: Path) -> IssuerFile:
     file = directory / ISSUER_FILE
     try:  # An operator edits this file if the issuer moves, so any formatting is accepted.
-        address = msgspec.json.decode(read_file(file, MAX_RENEWAL_BYTES, RenewalError), type=IssuerFile).address
+        issuer = msgspec.json.decode(read_file(file, MAX_RENEWAL_BYTES, RenewalError), type=IssuerFile)
     except (msgspec.DecodeError, ValueError) as error:
         raise RenewalError(f"{file} is invalid: {error}. Correct the file.") from error
-    if not is_address(address):
-        raise RenewalError(f"{file}: {address!r:.80} is not an address. Use the issuer's HOST:PORT.")
-    return address
+    if not is_address(issuer.address):
+        raise RenewalError(f"{file}: {issuer.address!r:.80} is not an address. Use the issuer's HOST:PORT.")
+    return issuer
 
 
-async def _post(address: str, authorities: bytes, request: RenewalRequest) -> bytes:
+async def _post(address: str, authorities: bytes, request: RenewalRequest, headers: Mapping[str, str]) -> bytes:
     """Send a renewal request to the issuer, and return the certificate in its response."""
     import httpx2
 
@@ -357,7 +375,7 @@ async def _post(address: str, authorities: bytes, request: RenewalRequest) -> by
         message = httpx2.Request(
             "POST",
             f"https://{address}{RENEW_PATH}",
-            headers={**REQUEST_HEADERS, "Content-Type": "application/json"},
+            headers={**headers, "Content-Type": "application/json"},
             content=encode(request),
             extensions={"sni_hostname": pki.ISSUER_NAME},
         )

@@ -6,6 +6,8 @@ host joined, and not by a TLS certificate, so a host whose certificate has expir
 
 * A node or an executor signs with its Ed25519 signing key, and gets a certificate for a new TLS key.
 * Any other role signs with its TLS key, and keeps that key, because nodes may pin it.
+
+The issuer records no key for a Kubernetes pod, which sends its current service account token as a bearer token.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ class IssuerFile(TaggedStruct, frozen=True, tag="issuer"):
 
     Attributes:
         address: The HOST:PORT address of the issuer.
+        service_account_token: The absolute path of a pod's service account token, or None for any other host.
     """
 
     address: str
+    service_account_token: str | None = None
 
 
 class RenewalRequest(TaggedStruct, frozen=True, tag="renewalrequest"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -32,8 +34,9 @@ from replication.errors import CallerError, NotFoundError
 from replication.issuer.directory import CLIENT_NAME, IssuerDirectory, IssuerSettings
 from replication.issuer.errors import IssuerError
 from replication.issuer.founding import draft_genesis
+from replication.issuer.kubernetes import fetch_keys
 from replication.issuer.messages import holder_key, is_member
-from replication.issuer.registry import Grant, Record, Registry, create_registry
+from replication.issuer.registry import Grant, Record, Registry, Workload, create_registry
 from replication.issuer.tokens import MAX_TOKEN_BYTES, SECRET_BYTES, Charter, Token, token_command
 from replication.schema.genesis import parse_genesis
 from replication.schema.recovery import Predecessor
@@ -312,7 +315,7 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
         if role is not token.role:
             raise IssuerError(f"The name {token.name} has the role {role.value}. Choose another name.")
         # The cluster knows the key of an offline voter or executor, so its token cannot displace that key.
-        is_held = record.request is not None or (record.is_offline and role not in SIGNING_ROLES)
+        is_held = record.request or record.workload or (record.is_offline and role not in SIGNING_ROLES)
         if is_held and not may_replace:
             raise IssuerError(
                 f"The name {token.name} is in use. Choose another name. To give this name to the next host that "
@@ -322,6 +325,38 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
             record = Record(token.name, token.role)
         grant = Grant(token.lookup_key, token.digest, token.expires_ms, token.agents, may_replace)
         registry.put(replace(record, grant=grant))
+
+
+def register_workload(
+    directory: IssuerDirectory, draft: Token, workload: Workload, *, may_replace: bool = False
+) -> Token:
+    """Give the name and the agents of a token from `draft_token` to the pods of a workload, and return their token.
+
+    The token has no secret. A repeated call returns the same token until the root CAs change.
+
+    Raises:
+        CallerError: The role is not enforcer, or the service account is malformed.
+        IssuerError: The cluster is not founded, or the name has another role, or is in use without `may_replace`.
+        IssuerUnavailableError: The keys of the Kubernetes cluster cannot be read.
+    """
+    if draft.role is not Role.ENFORCER:
+        raise CallerError(f"A service account cannot get the role {draft.role.value}. Use the role enforcer.")
+    if not re.fullmatch(r"[a-z0-9-]{1,63}/[a-z0-9.-]{1,253}", workload.service_account):
+        raise CallerError(f"Invalid --service-account {workload.service_account!r:.100}. Use NAMESPACE/NAME.")
+    if not draft.cluster:
+        raise IssuerError("The cluster does not exist yet. Repeat the command when all founders have joined.")
+    asyncio.run(fetch_keys(workload.oidc_url))  # A wrong URL must fail here, and not in every pod.
+    record = Record(draft.name, draft.role, agents=draft.agents, workload=workload)
+    with directory.registry(writes=True) as registry:
+        current = registry.get(draft.name) or record
+        if current.role is not record.role:
+            raise IssuerError(f"The name {draft.name} has the role {current.role.value}. Choose another name.")
+        if current != record and not may_replace:
+            raise IssuerError(
+                f"The name {draft.name} is in use. Choose another name. To take it from its holder now, add --replace."
+            )
+        registry.put(record)
+    return replace(draft, secret=b"", expires_ms=0)
 
 
 def readmit(directory: IssuerDirectory, name: str, key: str) -> Record:

@@ -39,6 +39,7 @@ from replication.issuer.membership import Membership, next_change
 from replication.issuer.messages import Admission, Pending, holder_key, is_member, member_named
 from replication.issuer.registry import Grant, Record, Registry
 from replication.issuer.tokens import Token, token_command
+from replication.issuer.workloads import Pod, Workloads
 from replication.schema.epochs import Approvable, ChangeError, EpochError, Remove, apply_change
 from replication.schema.genesis import Genesis, GenesisError
 
@@ -72,6 +73,7 @@ class Issuer:
         self.directory = directory
         self.settings = directory.settings()
         self._lifetime_ms = lifetime_ms or self.settings.lifetime_ms
+        self.workloads = Workloads(directory, self._lifetime_ms)
         self._endpoints = endpoints
         self._membership: Membership | None = None
         interval_seconds = min(self._lifetime_ms / 1000 / CERTIFICATE_BURST, MAX_CERTIFICATE_INTERVAL_SECONDS)
@@ -117,6 +119,22 @@ class Issuer:
         if record is None or genesis is None:
             return Pending("")  # The cluster has just been founded.
         return await self._admit(genesis, record, request)
+
+    async def join_pod(self, pod: Pod, token: Token, raw_request: bytes) -> Admission:
+        """Admit a pod that `Workloads.authenticate` has returned.
+
+        The membership is not refreshed, so that starting many pods does not use up the issuer's quota at the nodes.
+
+        Raises:
+            OperatorError: The token or the request does not match the workload.
+            IssuerUnavailableError: The pod has to try again later.
+        """
+        if (token.role, token.agents) != (pod.record.role, pod.record.agents):
+            raise TokenMismatchError(
+                f"The join token has another role or other agents than {token.name} has now. Use the newest token."
+            )
+        certificate = await self.workloads.certify(pod, self._read_request(token, raw_request).tls_request)
+        return Admission(pod.genesis.raw.decode(), certificate, self.membership(pod.genesis).epochs.text.decode())
 
     def _read_request(self, token: Token, raw_request: bytes) -> JoinRequest:
         request = parse_request(raw_request)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final, Self
 
@@ -19,6 +20,7 @@ from replication._util.codec import MalformedError, decode, encode
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.http_client import REQUEST_HEADERS, fetch
 from replication.admin.enrollment.enrollment_files import EnrollmentError, Invitation
+from replication.api.renewal import issuer_headers
 from replication.crypto import pki
 from replication.crypto.renewal_messages import Refusal
 from replication.crypto.roles import CertificateError
@@ -87,19 +89,24 @@ class IssuerConnection:
         invitation: Invitation = await self._call(INVITATION_PATH, None, Invitation)
         return invitation
 
-    async def apply(self, token: Token, request: bytes) -> Admission | Pending:
-        """Send a token and a join request.
+    async def apply(
+        self, token: Token, request: bytes, service_account_token: str | None = None
+    ) -> Admission | Pending:
+        """Send a token and a join request, and for a pod, the service account token at the given path.
 
         Raises:
             EnrollmentError: The issuer refused the token or the request, or is not authentic.
             IssuerUnavailableError: The host has to try again later.
         """
         body = encode(Application(token.text, request.decode()))
-        response: Admission | Pending = await self._call(JOIN_PATH, body, Admission | Pending)
+        headers = issuer_headers(service_account_token, errors.TokenMalformedError)
+        response: Admission | Pending = await self._call(JOIN_PATH, body, Admission | Pending, headers)
         return response
 
-    async def _call(self, path: str, body: bytes | None, kind: Any) -> Any:
-        status, response = await _exchange(self._address, self._tls, path, body, MAX_ADMISSION_BYTES)
+    async def _call(
+        self, path: str, body: bytes | None, kind: Any, headers: Mapping[str, str] = REQUEST_HEADERS
+    ) -> Any:
+        status, response = await _exchange(self._address, self._tls, path, body, MAX_ADMISSION_BYTES, headers)
         try:
             if status == HTTPStatus.OK:
                 return decode(response, kind)
@@ -130,12 +137,19 @@ def shorten(message: str) -> str:
     return printable(message[:MAX_MESSAGE_LENGTH])
 
 
-async def _exchange(address: str, tls: ssl.SSLContext, path: str, body: bytes | None, limit: int) -> tuple[int, bytes]:
+async def _exchange(
+    address: str,
+    tls: ssl.SSLContext,
+    path: str,
+    body: bytes | None,
+    limit: int,
+    headers: Mapping[str, str] = REQUEST_HEADERS,
+) -> tuple[int, bytes]:
     """Send a GET request, or a POST request with `body`, and return the status and the body of the response."""
     request = httpx2.Request(
         "GET" if body is None else "POST",
         f"https://{address}{path}",
-        headers=REQUEST_HEADERS,
+        headers=headers,
         content=body,
         extensions={"sni_hostname": pki.ISSUER_NAME, "timeout": {"connect": CONNECT_SECONDS}},
     )

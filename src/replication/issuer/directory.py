@@ -6,7 +6,7 @@
 | registry.db | The names, keys and token digests (see `registry`) |
 | ca/ca.crt | The trusted root CA certificates |
 | ca/intermediate.pem | The intermediate CA's key and certificate (mode 0600) |
-| ca/issued.txt | The fingerprint and holder of every issued TLS certificate |
+| ca/issued.txt | The fingerprint and holder of every issued TLS certificate, except those of pods |
 | genesis.json, epochs.json | The genesis file and the membership changes, once the cluster exists |
 | tls/server.pem | The key and certificate for HTTPS (mode 0600), which the service renews |
 | clients/operator.* | The TLS certificate with which the service proposes new voters, which the service renews |

@@ -74,6 +74,7 @@ class JoinOptions:
         directory: The directory for the host's keys and state.
         token: The text of the token, or None.
         token_file: A file with the token, which is read again for each attempt, or None.
+        service_account_token: The absolute path of a pod's service account token, or None.
         role: The role that the token must grant, or None for any role.
         cluster_id: The ID that the cluster must have, or None.
         trusts_issuer: Whether a founder that replaces a lost directory accepts the issuer's genesis file without
@@ -88,6 +89,7 @@ class JoinOptions:
     directory: Path
     token: str | None = field(default=None, repr=False)
     token_file: Path | None = None
+    service_account_token: str | None = None
     role: Role | None = None
     cluster_id: str | None = None
     trusts_issuer: bool = False
@@ -187,7 +189,7 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
         raw_request = _request_for_enrolled(options, enrolled, invitation)
     request = parse_request(raw_request)
     try:
-        response = await connection.apply(token, raw_request)
+        response = await connection.apply(token, raw_request, options.service_account_token)
     except TokenUsedError:
         raise TokenUsedError(
             f"The token for {token.name} was already used with another key. If this host replaces the one that used "
@@ -260,6 +262,11 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
     """Check everything that does not need the issuer, and return the identity that the directory already has."""
     directory = options.directory
     check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
+    if token.is_for_workload != (options.service_account_token is not None):
+        raise TokenMismatchError(
+            "--service-account-token FILE is required with a join token for a service account, and not allowed with "
+            "other join tokens. The token was not used."
+        )
     if token.cluster:
         _check_cluster(options, token.cluster.hex(), "The token")
     if (directory / UNFINISHED_FILE).exists() and not (directory / ISSUER_FILE).exists():
@@ -505,7 +512,7 @@ def _install(
     _set_listen(options)
     digests = dict.fromkeys([*_used_tokens(directory), token.digest])
     write_file(directory / USED_TOKENS_FILE, "".join(f"{digest}\n" for digest in digests).encode())
-    write_file(directory / ISSUER_FILE, encode_pretty(IssuerFile(token.address)))
+    write_file(directory / ISSUER_FILE, encode_pretty(IssuerFile(token.address, options.service_account_token)))
     (directory / UNFINISHED_FILE).unlink(missing_ok=True)
 
 

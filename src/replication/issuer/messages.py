@@ -4,6 +4,8 @@
 2. On a new connection, the host authenticates the issuer with those CAs, and fetches `INVITATION_PATH`.
 3. The host generates its keys, and posts an `Application` to `JOIN_PATH` until the response is an `Admission`.
 
+A Kubernetes pod sends its service account token with the `Application`, as a bearer token.
+
 A rejected request gets an error status and a `Refusal`.
 """
 

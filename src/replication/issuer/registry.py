@@ -45,6 +45,18 @@ class Grant(CanonicalStruct, frozen=True):
     readmitted_key: str = ""
 
 
+class Workload(CanonicalStruct, frozen=True):
+    """The Kubernetes pods that share a name.
+
+    Attributes:
+        service_account: The pods' service account, as NAMESPACE/NAME.
+        oidc_url: The URL below which their Kubernetes cluster publishes its OpenID Connect discovery document.
+    """
+
+    service_account: str
+    oidc_url: str
+
+
 class Record(CanonicalStruct, frozen=True):
     """The issuer's record of a name.
 
@@ -59,6 +71,7 @@ class Record(CanonicalStruct, frozen=True):
         certificate_expires_ms: The expiry of the latest TLS certificate that the issuer gave the holder, or 0.
         epoch: The number of the latest epoch at the time when the holder used its token.
         predecessor: The join request of the member that the holder is to replace. It can renew while it is a member.
+        workload: The pods that hold the name in place of one host, or None.
     """
 
     name: Name
@@ -71,6 +84,7 @@ class Record(CanonicalStruct, frozen=True):
     certificate_expires_ms: Number = 0
     epoch: Number = 0
     predecessor: JoinRequest | None = None
+    workload: Workload | None = None
 
 
 class Registry:

@@ -35,7 +35,7 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.systemd import notify_ready
 from replication.api.credentials import install_certificate
 from replication.crypto import pki
-from replication.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest
+from replication.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest, RenewalResponse
 from replication.crypto.roles import CertificateExpiredError, CertificateNotYetValidError, Identity, Role
 from replication.errors import ReplicationError
 from replication.issuer.admission import Issuer
@@ -51,6 +51,7 @@ from replication.issuer.messages import (
 )
 from replication.issuer.metrics import IssuerMetrics
 from replication.issuer.tokens import parse_token
+from replication.issuer.workloads import Pod
 
 OWN_CERTIFICATE_DAYS: Final = 30
 """The lifetime of the issuer's HTTPS and client certificates. It renews them when half of that time is left."""
@@ -152,6 +153,8 @@ class IssuerService:
     async def _join(self, request: Request) -> object:
         application = decode(await _read_body(request), Application)
         token = parse_token(application.token)
+        if pod := await self._authenticate_pod(request, token.name):
+            return await self._issuer.join_pod(pod, token, application.request.encode())
         join_request = self._issuer.check_application(token, application.request.encode())
         connection_of(request.scope).mark_used(token.name)
         self._renew_client_certificate()
@@ -159,9 +162,20 @@ class IssuerService:
 
     async def _renew(self, request: Request) -> object:
         renewal = decode(await _read_body(request), RenewalRequest)
+        if pod := await self._authenticate_pod(request, renewal.name):
+            return RenewalResponse(await self._issuer.workloads.certify(pod, renewal.tls_request))
         record = self._issuer.check_renewal(renewal)
         connection_of(request.scope).mark_used(record.name)
         return await self._issuer.renew(record, renewal)
+
+    async def _authenticate_pod(self, request: Request, name: str) -> Pod | None:
+        """Return the pod that sent a request, or None if the request has no service account token."""
+        authorization = request.headers.get("Authorization")
+        if authorization is None:
+            return None
+        pod = await self._issuer.workloads.authenticate(name, authorization.removeprefix("Bearer "))
+        connection_of(request.scope).mark_used(name)
+        return pod
 
     def _endpoint(
         self, operation: str, handler: Callable[[Request], Awaitable[object]]

@@ -82,7 +82,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     Attributes:
         address: The HOST:PORT address of the issuer.
         authorities: The SHA-256 fingerprints of the root CAs to trust. There are two during a CA rotation.
-        secret: The random bytes that authenticate the holder.
+        secret: The random bytes that authenticate the holder, or empty bytes in a token for a workload.
         role: The role that the token grants.
         name: The name that the token grants.
         agents: The agents for which an enforcer may request permits.
@@ -109,6 +109,11 @@ class Token(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         """The token as the operator copies it. The checksum distinguishes a typing error from an edit."""
         body = msgspec.msgpack.encode(self)
         return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode("ascii").rstrip("=")
+
+    @property
+    def is_for_workload(self) -> bool:
+        """Whether the token is public and never expires, because each pod adds its own service account token."""
+        return not self.secret
 
     @property
     def lookup_key(self) -> str:

@@ -54,7 +54,7 @@ class Host:
         SigningKey.generate().save(self.paths.signing_key)
         (directory / ISSUER_FILE).write_bytes(encode_pretty(IssuerFile("127.0.0.1:1")))
 
-    async def post(self, _address: str, _authorities: bytes, request: RenewalRequest) -> bytes:
+    async def post(self, _address: str, _authorities: bytes, request: RenewalRequest, headers: object) -> bytes:
         self.requests += 1
         return self.respond(request.tls_request.encode())
 

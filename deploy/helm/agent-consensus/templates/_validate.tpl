@@ -104,7 +104,7 @@
 
 {{/* Each extraVolumeMounts must mount exactly the extraVolumes beside it. It could otherwise expose a join token. */}}
 {{- define "acp.validateVolumes" }}
-{{- $taken := list "backups" "config" "credentials" "data" "home" "passphrase" "prepare-tmp" "secret" "tmp" "token" }}
+{{- $taken := list "backups" "config" "credentials" "data" "discovery" "home" "passphrase" "prepare-tmp" "secret" "tmp" "token" }}
 {{- range $component := prepend (include "acp.workloads" . | fromJsonArray) "" }}
   {{- $values := get $.Values $component | default $.Values }}
   {{- $prefix := and $component (print $component ".") }}

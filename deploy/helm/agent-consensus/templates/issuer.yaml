@@ -49,6 +49,22 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
 ---
+# The running issuer reads the public keys of Kubernetes with this account, which has no role. The pod's own account can
+# read the root CA, and a pod cannot project the token of a second account, so this token is in a Secret.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "acp.metadata" (merge (dict "name" "discovery") $context) | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: Secret
+type: kubernetes.io/service-account-token
+metadata:
+  {{- include "acp.metadata" (merge (dict "name" "discovery") $context) | nindent 2 }}
+  annotations:
+    kubernetes.io/service-account.name: {{ .Release.Name }}-discovery
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -90,7 +106,7 @@ spec:
     spec:
       {{- include "acp.pod" $context | nindent 6 }}
       initContainers:
-        # Only this container has Kubernetes credentials, the join tokens and, in memory, the root CA's key.
+        # Only this container has the pod's credentials, the join tokens and, in memory, the root CA's key.
         - name: prepare
           {{- include "acp.container" . | nindent 10 }}
           command: [python, /config/prepare_issuer.py, /config/plan.json, /var/lib/acp]
@@ -124,6 +140,7 @@ spec:
             # Only the image's own user can enter the image's /var/lib/acp.
             - {name: home, mountPath: /var/lib/acp}
             - {name: data, mountPath: /var/lib/acp/issuer, subPath: issuer}
+            - {name: discovery, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             {{- include "acp.extraMounts" $context | indent 12 }}
       volumes:
@@ -131,6 +148,12 @@ spec:
         - {name: home, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
         - {name: prepare-tmp, emptyDir: {medium: Memory}}
+        - name: discovery
+          secret:
+            secretName: {{ .Release.Name }}-discovery
+            defaultMode: 0440
+            # With these items, the pod waits until Kubernetes has filled the Secret.
+            items: [{key: token, path: token}, {key: ca.crt, path: ca.crt}]
         - name: credentials
           projected:
             sources:

@@ -26,8 +26,9 @@ from replication.errors import CallerError
 from replication.issuer import administration
 from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
 from replication.issuer.directory import IssuerDirectory
+from replication.issuer.kubernetes import OWN_CLUSTER, audience_of
 from replication.issuer.messages import holder_key
-from replication.issuer.registry import Record
+from replication.issuer.registry import Record, Workload
 from replication.issuer.tokens import Token
 
 IssuerDirOption = Annotated[
@@ -161,28 +162,58 @@ def token(
             callback=parse_agent_name,
         ),
     ] = None,
-    expires: Annotated[str, "Time after which the token expires if it is unused.", "DURATION"] = DEFAULT_EXPIRES,
+    service_account: Annotated[
+        str | None, "Kubernetes service account whose pods may join as this enforcer.", "NAMESPACE/NAME"
+    ] = None,
+    oidc_url: Annotated[
+        str | None, "OpenID Connect issuer URL of the pods' Kubernetes cluster. Default: this pod's cluster.", "URL"
+    ] = None,
+    expires: Annotated[
+        str | None, f"Time after which the token expires if it is unused. Default: {DEFAULT_EXPIRES}.", "DURATION"
+    ] = None,
     replace: Annotated[bool, "Let the token take over a name that is in use."] = False,
 ) -> CommandResult:
-    """Create a single-use join token for one host.
+    """Create a join token for one host, or for the pods of a Kubernetes service account.
 
     The roles are node, executor, enforcer (an agent host), viewer, operator and admin. A token grants a TLS
-    certificate, never membership: the voters approve each new node or executor. The command prints the token once, and
-    stores only its digest. It invalidates any earlier token for the same name.
+    certificate, never membership: the voters approve each new node or executor. A host's token works once, and the
+    issuer stores only its digest. It invalidates any earlier token for the same name.
+
+    With --service-account, the token is reusable and not secret, because each pod also sends a service account token.
 
     Examples:
         acp admin issuer token enforcer crew-host --agent crew --issuer-dir issuer
+        acp admin issuer token enforcer crew --agent crew --service-account agents/crew --issuer-dir issuer
         acp admin issuer token node node-5 --issuer-dir issuer
         acp admin issuer token node node-3 --replace --expires 10m --issuer-dir issuer
     """
     directory = open_issuer(issuer_dir)
-    created = administration.draft_token(directory, Role(role), name, agent or (), parse_duration(expires, "--expires"))
+    expires_ms = parse_duration(expires or DEFAULT_EXPIRES, "--expires")
+    created = administration.draft_token(directory, Role(role), name, agent or (), expires_ms)
+    if service_account is not None:
+        reject_options("a token with --service-account does not expire", expires=expires)
+        workload = Workload(service_account, OWN_CLUSTER if oidc_url is None else oidc_url.rstrip("/"))
+        return _workload_token(directory, created, workload, may_replace=replace)
+    reject_options("no Kubernetes cluster is used without --service-account", oidc_url=oidc_url)
     administration.register_token(directory, created, may_replace=replace)
     message = f"The token for {role} {name} works once, until {_format_time(created.expires_ms)}. Pass it to acp join."
     document = {"token": created.text, "role": role, "name": name, "expires_ms": created.expires_ms}
     with directory.registry() as registry:
         advice = _revocation_advice(registry.get(name))
     return CommandResult(document, created.text, messages=[message, *advice, *_warnings(directory)])
+
+
+def _workload_token(
+    directory: IssuerDirectory, draft: Token, workload: Workload, *, may_replace: bool
+) -> CommandResult:
+    created = administration.register_workload(directory, draft, workload, may_replace=may_replace)
+    audience = audience_of(created.cluster.hex())
+    messages = [
+        f"Every pod of {workload.service_account} can join as {created.name} with this token, which is not secret.",
+        f"Audience of the pods' service account tokens: {audience}",
+    ]
+    document = {"token": created.text, "role": created.role, "name": created.name, "audience": audience}
+    return CommandResult(document, created.text, messages=[*messages, *_warnings(directory)])
 
 
 def readmit(
@@ -245,7 +276,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
             item["name"],
             item["role"],
             item["agents"],
-            item["token"],
+            item["service_account"] or item["token"],
             "-".join(re.findall("....", item["key_digest"][:20])),
             _format_time(item["certificate_expires_ms"]) if item["certificate_expires_ms"] else "",
             item["proposal_id"],
@@ -272,7 +303,9 @@ def _describe(record: Record) -> dict[str, Any]:
     return {
         "name": record.name,
         "role": record.role.value,
-        "agents": list(record.agents if record.request is not None or grant is None else grant.agents),
+        "agents": list(record.agents if record.request or record.workload or grant is None else grant.agents),
+        "service_account": "" if record.workload is None else record.workload.service_account,
+        "oidc_url": "" if record.workload is None else record.workload.oidc_url,
         "token": state,
         "token_expires_ms": 0 if grant is None else grant.expires_ms,
         "key_digest": "" if record.request is None else holder_key(record.request),
@@ -294,9 +327,10 @@ def remove(name: NameArgument, issuer_dir: IssuerDirOption = None) -> CommandRes
     record = administration.remove(directory, name)
     certificates = administration.certificates_of(directory, name)
     messages = [f"Removed {record.role.value} {name} from the issuer."]
-    if certificates:
+    entries = certificates if record.workload is None else [f"name:{name}"]
+    if entries:
         messages.append("Its TLS certificates are valid until they expire. To reject them now, run on each node:")
-        messages += _revoke_commands(certificates)
+        messages += _revoke_commands(entries)
     if record.role in SIGNING_ROLES and record.certificate_expires_ms:
         messages.append(f"To end its membership, run: acp admin voters remove {name}")
     return CommandResult({"name": name, "role": record.role, "certificates": certificates}, messages=messages)

@@ -36,6 +36,9 @@ def join(
         typer.Argument(metavar="TOKEN", help="Join token from 'acp admin issuer'.", show_default=False),
     ] = None,
     token_file: Annotated[Path | None, "File that contains the join token."] = None,
+    service_account_token: Annotated[
+        Path | None, "File with the pod's projected service account token, which each renewal reads again.", "FILE"
+    ] = None,
     directory: Annotated[
         Path | None,
         typer.Option("--dir", help="Directory for this host's keys and state. Default: that of the systemd service."),
@@ -110,6 +113,7 @@ def join(
         directory=directory or Path(),
         token=token,
         token_file=token_file,
+        service_account_token=None if service_account_token is None else str(service_account_token.absolute()),
         role=None if role is None else Role(role),
         cluster_id=cluster_id,
         trusts_issuer=trust_issuer,
