@@ -247,7 +247,7 @@ def test_service_monitor_leads_to_the_metrics_of_every_pod(release: Release, kub
         assert metrics[job] in kubernetes.control.output(f"curl --fail --silent http://{address}/metrics")
 
 
-def test_running_containers_have_no_token_root_key_or_kubernetes_credentials(release: Release) -> None:
+def test_running_containers_have_no_token_root_key_or_kubernetes_role(release: Release) -> None:
     root_key = release.run(
         r"kubectl get secret acp-root-ca --output 'jsonpath={.data.ca\.tar}' | base64 -d | tar -xO ca/ca/ca.key"
     ).stdout.splitlines()[2]
@@ -257,7 +257,11 @@ def test_running_containers_have_no_token_root_key_or_kubernetes_credentials(rel
         ["grep", "-rlsF", *(f"--regexp={needle}" for needle in needles), "/var/lib/acp", "/tmp", "/join"]
     )
     for pod in ("acp-issuer-0", "acp-node-1", "acp-publisher-0", "acp-console-0"):
-        script = f"! test -e /var/run/secrets && {{ {search} || true; }}"
+        has_no_role = "! test -e /var/run/secrets"
+        if pod == "acp-issuer-0":
+            discovery = release.json("kubectl get secret acp-discovery --output json")["data"]["token"]
+            has_no_role = f"test $(base64 -w0 /var/run/secrets/kubernetes.io/serviceaccount/token) = {discovery}"
+        script = f"{has_no_role} && {{ {search} || true; }}"
         assert release.run(f"kubectl exec {pod} -- sh -c {shlex.quote(script)}").stdout == ""
         log = release.run(f"kubectl logs {pod} --all-containers").stdout
         assert not any(needle in log for needle in (*needles, "enter?link="))

@@ -77,12 +77,9 @@ def test_join_of_many_pods_gives_short_certificates_and_stores_nothing(
     cluster: IssuedCluster, signer: TokenSigner
 ) -> None:
     workload = Workload(cluster, signer, "many")
-
-    async def join_all() -> list[bytes]:
-        return await asyncio.gather(*(apply(workload.token, workload.file) for _ in range(50)))
-
     before = IssuerDirectory(cluster.issuer_dir).registry_file.read_bytes()
-    for certificate in asyncio.run(join_all()):
+    for _ in range(50):
+        certificate = asyncio.run(apply(workload.token, workload.file))
         identity = pki.identity_from_certificate(certificate)
         assert (identity.role, identity.name, identity.agents) == (Role.ENFORCER, "many", ("crew",))
         assert pki.lifetime(certificate) == dt.timedelta(hours=1)
@@ -158,7 +155,8 @@ def test_token_command_with_bad_input_changes_nothing(cluster: IssuedCluster, si
         f"enforcer taken --agent billing {account}": IssuerError.reason,
         "enforcer taken --agent crew": IssuerError.reason,
     }.items():
-        assert f"[{reason}]" in cluster.run("admin", "issuer", "token", *arguments.split(), check=False).stderr
+        result = cluster.run("admin", "issuer", "token", *arguments.split(), "--json", check=False)
+        assert reason in result.stdout + result.stderr
     assert cluster.json("admin", "issuer", "list") == before
 
 

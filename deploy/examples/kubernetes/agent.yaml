@@ -24,7 +24,7 @@ spec:
       enableServiceLinks: false
       # With a shared process namespace, the agent could read the sidecar's key through /proc.
       shareProcessNamespace: false
-      terminationGracePeriodSeconds: 5
+      terminationGracePeriodSeconds: 15
       securityContext:
         runAsNonRoot: true
         # Both containers need the same user, because only the sidecar's user can open the socket.
