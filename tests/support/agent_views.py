@@ -11,13 +11,14 @@ from typing import Any, cast
 
 from tests.support.ledger_builder import START_MS, LedgerBuilder
 
+from agent_consensus.formats.names import account_of
 from replication.activity.agents import Agent, AgentFilter, AgentPage, list_agents
 from replication.api import convert
 from replication.api.methods import CALLS
 from replication.client import AsyncClient
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.rpc.agent_service import AgentService
-from replication.schema.permits import PermitVerdict, VerdictValue, account_of
+from replication.schema.permits import PermitVerdict, VerdictValue
 from replication.storage.seen_agents import SeenAgents
 from replication.verify import EpochChain
 

@@ -18,7 +18,7 @@ from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
-from replication.api.messages import FollowedGroup
+from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
 from replication.ledger.application import VotingApplication
@@ -31,7 +31,6 @@ from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Committed, Send
 from replication.ordering.safety_rules import SafetyState
-from replication.policy.approvers import ApproverPolicy
 from replication.policy.file.loading import parse_policy
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis

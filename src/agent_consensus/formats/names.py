@@ -75,6 +75,11 @@ def is_family(name: str) -> bool:
     return name == EVERY_TARGET or is_agent(name)
 
 
+def account_of(agent: str, fixed_parts: int) -> str:
+    """Return an agent's fixed name, which is the first `fixed_parts` parts of its name."""
+    return "/".join(agent.split("/")[:fixed_parts]) if "/" in agent else agent
+
+
 def lineage(name: str) -> tuple[str, ...]:
     """Return `name` and all of its ancestors, nearest first, such as `("a/b", "a", "*")`.
 

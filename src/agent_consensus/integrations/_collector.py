@@ -25,6 +25,7 @@ MAX_HISTORY_BYTES: Final = 128 * 2**20
 MIN_HISTORY_BYTES: Final = 16 * 2**10
 """The least that a history counts against `MAX_HISTORY_BYTES`."""
 
+SERVER_STATE: Final = gap("the conversation that the model provider stores")
 FAILED: Final = gap("content that the integration could not read")
 
 

@@ -34,6 +34,9 @@ DEFAULT_WAIT_SECONDS: Final = 25.0
 POLL_SECONDS: Final = 1.0
 """The interval between two lookups of a pending call, and between two progress notifications."""
 
+WITHDRAW_TIMEOUT_SECONDS: Final = 1.5
+"""The longest wait for the withdrawal of a call that its client has abandoned."""
+
 PROGRESS_STEP: Final = 1e-6
 """The progress that each notification adds. Progress must increase, and the tool may report its own afterwards."""
 

@@ -15,9 +15,8 @@ from agent_consensus.collection.content import as_text, declaration, gap, respon
 from agent_consensus.collection.history import History
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from agent_consensus.integrations import _openai_tools as tools
-from agent_consensus.integrations._collector import FAILED, Collector, convert_or_gap
+from agent_consensus.integrations._collector import FAILED, SERVER_STATE, Collector, convert_or_gap
 
-SERVER_STATE: Final = gap("the conversation that the model provider stores")
 STORED_PROMPT: Final = gap("the prompt that the model provider stores")
 
 MAX_LITERAL_CHARACTERS: Final = 2**18

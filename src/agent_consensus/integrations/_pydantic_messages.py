@@ -19,11 +19,10 @@ from agent_consensus.collection.content import (
 )
 from agent_consensus.collection.history import History, Recent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
+from agent_consensus.integrations._collector import SERVER_STATE, Collector, change_or_gap, new_history
 
 MAX_INSTRUCTION_CHARACTERS: Final = 16 * 2**20
 
-SERVER_STATE: Final = gap("the conversation that the model provider stores")
 
 _SILENT_PARTS: Final = frozenset({
     "text", "thinking", "tool-availability-delta", "capability-load-delta", "model-settings-delta",

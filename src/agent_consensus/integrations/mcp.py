@@ -38,12 +38,12 @@ from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import ContextSource, Enforcement
+from agent_consensus.integrations._mcp import WITHDRAW_TIMEOUT_SECONDS
 from agent_consensus.integrations._nesting import RunningTool, running, unrelated_callers
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]
 
-_WITHDRAW_TIMEOUT_SECONDS: Final = 1.5
 
 _STATE_ARGUMENT: Final = "mcp:state"
 """The argument under which voters see the state that a tool kept from an earlier round of the same call."""
@@ -186,7 +186,7 @@ class _Protection:
                 yield lifespan
             finally:
                 if self._waiter is not None:
-                    with anyio.move_on_after(_WITHDRAW_TIMEOUT_SECONDS, shield=True):
+                    with anyio.move_on_after(WITHDRAW_TIMEOUT_SECONDS, shield=True):
                         await self._waiter.withdraw_conversation(lifespan.id)
 
     def _check_exemptions(self) -> None:
@@ -343,7 +343,7 @@ class _Protection:
         finally:
             has_stopped.set()
             if not caller.conversation:  # No retry can find this call.
-                with anyio.move_on_after(_WITHDRAW_TIMEOUT_SECONDS, shield=True):
+                with anyio.move_on_after(WITHDRAW_TIMEOUT_SECONDS, shield=True):
                     await waiter.withdraw(call)
         self._waiting.pop(key, None)
         return permit

@@ -119,6 +119,11 @@ def atomic_write(
         ) from error
 
 
+def read_if_present(path: Path) -> bytes | None:
+    """Return the content of a regular file, or None if there is no such file."""
+    return path.read_bytes() if path.is_file() else None
+
+
 def write_file(path: str | os.PathLike[str], data: bytes, error_class: type[OperatorError] = OperatorError) -> None:
     """Replace `path` with `data` atomically and durably, raising `error_class` on failure."""
     with atomic_write(path, error_class) as file:

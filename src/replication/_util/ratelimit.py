@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
 # ---------------------------------------------------------------------------------------------------------- rate limits
@@ -107,12 +107,6 @@ class FairQueue(Generic[Owner, Item]):
     def add(self, owner: Owner, item: Item) -> None:
         """Append an item to its owner's queue."""
         self._queue_of(owner).append(item)
-
-    def put_back(self, taken: Iterable[tuple[Owner, Item]]) -> None:
-        """Return unprocessed items to the front of their queues."""
-        for owner, item in reversed(list(taken)):
-            self._queue_of(owner).appendleft(item)
-            self._waiting.move_to_end(owner, last=False)
 
     def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
         """Remove and return the next item with its owner, or return None if no item is available.

@@ -739,7 +739,7 @@ class FileApprovers(Struct, frozen=True):
     tools: tuple[ToolApprovers, ...]
 
 
-class ApproverPolicyInfo(Struct, frozen=True):
+class ApproverPolicy(Struct, frozen=True):
     """The approvers that a node follows."""
 
     default: FollowedGroup | None = None
@@ -826,7 +826,7 @@ class ClusterStatus(Struct, frozen=True):
     certificate_expires_ms: int = 0
     clock_skew_ms: int = 0
     """The minimum amount by which the node's clock is ahead of this host's (negative if behind). Set by `survey`."""
-    approver_policy: ApproverPolicyInfo | None = None
+    approver_policy: ApproverPolicy | None = None
     pinned_keys: tuple[PinnedKey, ...] = ()
     """The names in the TLS certificates that may cast this voter's vote remotely. "*" means every operator."""
     unrecorded_votes: Backlog = Backlog()

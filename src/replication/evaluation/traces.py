@@ -23,12 +23,11 @@ from typing import IO, Any, Final, Literal
 from msgspec import Struct, ValidationError, convert, structs
 
 from agent_consensus.formats.messages import MessageError, entries_of_message, from_messages
-from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
 from replication.errors import OperatorError
 from replication.evaluation import agentdojo
-from replication.schema.permits import account_of
 from replication.schema.recordings import LINE_START, Recorded, RecordingDecoder
 from replication.schema.secrets import with_stand_ins
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Raw
 
+from agent_consensus.formats.names import account_of
 from replication._util.codec import MalformedError, encode
 from replication.consensus.approval import PERMIT
 from replication.consensus.rules import Poll
@@ -20,7 +21,6 @@ from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.permits import (
     Permit,
-    account_of,
     carried_proofs,
     carry,
     proposed_request,

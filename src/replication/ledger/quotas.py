@@ -21,13 +21,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from agent_consensus.formats.names import account_of
 from replication._util.limits import LOCAL_OPERATOR
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
 from replication.ledger import charges
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS, Payer, State
-from replication.schema.permits import account_of
 from replication.schema.records import Approval, Proposal, Receipt, Rejoin, Relay, Signed, VerdictRoot
 
 RESERVE_DAYS: Final = 30
@@ -52,7 +52,6 @@ class Part(StrEnum):
 _WEIGHTS: Final = {Part.SHARE: 18, Part.HOLDS: 2, Part.ROOTS: 9, Part.OPERATOR: 2, Part.COMMON: 1}
 """The size of each part, in units of 1/32 of the total."""
 
-VOTER_PARTS: Final = (Part.SHARE, Part.HOLDS, Part.ROOTS, Part.OPERATOR)
 
 AUTOMATIC: Final = "(automatic)"
 """The group that pays for automatic holds."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Final
 
-from agent_consensus.formats.names import EVERY_TARGET, lineage
+from agent_consensus.formats.names import EVERY_TARGET, account_of, lineage
 from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
-from replication.api.messages import ApproverPolicyInfo, FileApprovers, FollowedGroup, ProposalInfo, ToolApprovers
+from replication.api.messages import ApproverPolicy, FileApprovers, FollowedGroup, ProposalInfo, ToolApprovers
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
@@ -19,7 +18,6 @@ from replication.policy.file.loading import PolicySet
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
 from replication.schema.grants import GRANT
-from replication.schema.permits import account_of
 from replication.schema.records import CountedApproval, Proposal
 from replication.schema.status_list import Approver, count_trust_domains
 
@@ -27,49 +25,39 @@ SAFE_TO_REJECT: Final = frozenset({PERMIT, GRANT, RELEASE})
 """The actions whose rejection gives an agent nothing, so that rejections from a single trust domain suffice."""
 
 
-@dataclass(frozen=True, slots=True)
-class ApproverPolicy:
-    """A policy that approves once each group that applies has approved, and rejects once one of them has rejected.
+def approver_policy_of(settings: PolicySettings, policy_set: PolicySet | None) -> ApproverPolicy | None:
+    """Return the policy that a `[policy]` table and its files describe, or None if they name no group."""
+    default = default_group(settings)
+    files = () if policy_set is None else tuple(_file_approvers(file.content) for file in policy_set.files)
+    if any(file.tools for file in files):
+        return ApproverPolicy(default, files)
+    return None if default is None else ApproverPolicy(default)
+
+
+def follow_approvers(
+    policy: ApproverPolicy,
+    proposal: Proposal,
+    approvals: Mapping[str, CountedApproval],
+    approvers: Mapping[str, Approver],
+    epoch: Epoch,
+) -> tuple[VoteValue, str] | None:
+    """Return the vote on an open proposal with its reason, or None while too few approvers have voted.
+
+    The voter approves once each group that applies has approved, and rejects once one of them has rejected.
 
     In each group, the approvers' device keys must span at least f + 1 trust domains, unless they reject an action in
     `SAFE_TO_REJECT`. A group never approves while enough of its members have rejected, whatever their trust domains.
 
     The default group decides governance proposals only if its `changes` is set, because control over governance implies
-    control over everything else. The attributes are those of `ApproverPolicyInfo`.
+    control over everything else.
     """
-
-    default: FollowedGroup | None
-    files: tuple[FileApprovers, ...] = ()
-
-    @classmethod
-    def of(cls, settings: PolicySettings, policy_set: PolicySet | None) -> ApproverPolicy | None:
-        """Return the policy that a `[policy]` table and its files describe, or None if they name no group."""
-        default = default_group(settings)
-        files = () if policy_set is None else tuple(_file_approvers(file.content) for file in policy_set.files)
-        if any(file.tools for file in files):
-            return cls(default, files)
-        return None if default is None else cls(default)
-
-    @property
-    def info(self) -> ApproverPolicyInfo:
-        """The form in which a node reports this policy."""
-        return ApproverPolicyInfo(self.default, self.files)
-
-    def vote(
-        self,
-        proposal: Proposal,
-        approvals: Mapping[str, CountedApproval],
-        approvers: Mapping[str, Approver],
-        epoch: Epoch,
-    ) -> tuple[VoteValue, str] | None:
-        """Return the vote on an open proposal with its reason, or None while too few approvers have voted."""
-        groups = groups_for(self.info, proposal)
-        votes = [vote for group in groups if (vote := _group_vote(group, proposal.action, approvals, approvers, epoch))]
-        rejections = [vote for vote in votes if vote[0] is VoteValue.REJECT]
-        deciding = rejections or (votes if len(votes) == len(groups) else [])
-        if not deciding:
-            return None
-        return deciding[0][0], truncate_text("follows " + "; ".join(dict.fromkeys(names for _, names in deciding)))
+    groups = groups_for(policy, proposal)
+    votes = [vote for group in groups if (vote := _group_vote(group, proposal.action, approvals, approvers, epoch))]
+    rejections = [vote for vote in votes if vote[0] is VoteValue.REJECT]
+    deciding = rejections or (votes if len(votes) == len(groups) else [])
+    if not deciding:
+        return None
+    return deciding[0][0], truncate_text("follows " + "; ".join(dict.fromkeys(names for _, names in deciding)))
 
 
 def default_group(settings: PolicySettings) -> FollowedGroup | None:
@@ -81,7 +69,7 @@ def default_group(settings: PolicySettings) -> FollowedGroup | None:
     return None
 
 
-def groups_for(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) -> list[FollowedGroup]:
+def groups_for(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> list[FollowedGroup]:
     """Return the groups that a voter follows on a proposal. All of them must approve."""
     tables = tool_approvers(policy, proposal)
     groups = [table.approvers for table in tables]
@@ -93,7 +81,7 @@ def groups_for(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) ->
     return list(dict.fromkeys(groups))
 
 
-def tool_approvers(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) -> list[ToolApprovers]:
+def tool_approvers(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> list[ToolApprovers]:
     """Return the `approvers` keys that cover a call or a grant. The file is the one that `PolicySet.select` returns."""
     tool, fixed_parts = tool_of(proposal)
     if not tool:

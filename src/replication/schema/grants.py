@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, Protocol
 from msgspec import Meta, structs
 
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
-from agent_consensus.formats.names import MAX_PARTS
+from agent_consensus.formats.names import MAX_PARTS, account_of
 from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from replication._util.codec import CanonicalStruct, Number
 from replication.errors import CanonicalJSONError
@@ -92,7 +92,7 @@ class Grant(CanonicalStruct, frozen=True):
     @property
     def account(self) -> str:
         """The agent's fixed name."""
-        return "/".join(self.agent.split("/")[: self.fixed_parts])
+        return account_of(self.agent, self.fixed_parts)
 
     @property
     def key(self) -> tuple[str, str, str, str, str]:

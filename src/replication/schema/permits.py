@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final, cast
 from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 
 from agent_consensus.formats.canonical import parse_canonical
-from agent_consensus.formats.names import AGENT_FORM, MAX_PARTS, is_agent
+from agent_consensus.formats.names import AGENT_FORM, MAX_PARTS, account_of, is_agent
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from replication._util.codec import (
     CanonicalStruct,
@@ -224,11 +224,6 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         if self.conversation:
             evidence["conversation"] = self.conversation
         return evidence
-
-
-def account_of(agent: str, fixed_parts: int) -> str:
-    """Return the first `fixed_parts` parts of an agent's name."""
-    return "/".join(agent.split("/")[:fixed_parts]) if "/" in agent else agent
 
 
 def read_request(raw: bytes) -> PermitRequest:

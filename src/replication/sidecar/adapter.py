@@ -33,6 +33,7 @@ from msgspec import structs
 from agent_consensus.calls import ToolCall, UnknownTranscriptError
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.messages import MessageError, from_messages
+from agent_consensus.formats.names import account_of
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
 from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import ERROR_CLASSES, MAX_KEY_LENGTH, CallQuery, CallReference, Outcome, Refusal
@@ -48,7 +49,7 @@ from replication.errors import (
     StorageError,
 )
 from replication.permits.store import Scope
-from replication.schema.permits import VerdictValue, account_of, summarize_reasons
+from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.secrets import mask_text
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account, metered

@@ -38,6 +38,7 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
+from replication.policy.approvers import follow_approvers
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
@@ -72,7 +73,7 @@ class InProcessNode:
         settings = PolicySettings(PolicyKind.FILE, str(policy_path), group="test", min_approvals=1, min_rejections=1)
         config = NodeConfig(VOTER, ADDRESS, settings)
         self._policy = ActivePolicy(config, NO_DIRECTORY, _InProcessWorker)
-        groups = [] if self._policy.approvers is None else self._policy.approvers.info.groups
+        groups = [] if self._policy.approvers is None else self._policy.approvers.groups
         founding = found_cluster(frozenset(item.group for item in groups), max(item.approve for item in groups))
         self.genesis = founding.genesis
         self._devices = founding.devices
@@ -160,7 +161,7 @@ class InProcessNode:
         policy = self._policy.approvers
         if item is None or policy is None:
             return False
-        return policy.vote(item.proposal, item.approvals, self.state.approvers, self.state.epoch) is None
+        return follow_approvers(policy, item.proposal, item.approvals, self.state.approvers, self.state.epoch) is None
 
 
 class _InProcessWorker(PolicyProcess):

@@ -2580,7 +2580,7 @@ class ClusterStatus(_message.Message):
         """The work that this node has done since its process started."""
 
     @_builtins.property
-    def approver_policy(self) -> Global___ApproverPolicyInfo:
+    def approver_policy(self) -> Global___ApproverPolicy:
         """The settings of this node's policy, if the node votes according to human approvals."""
 
     @_builtins.property
@@ -2622,7 +2622,7 @@ class ClusterStatus(_message.Message):
         clock_ms: _builtins.int = ...,
         certificate_expires_ms: _builtins.int = ...,
         clock_skew_ms: _builtins.int = ...,
-        approver_policy: Global___ApproverPolicyInfo | None = ...,
+        approver_policy: Global___ApproverPolicy | None = ...,
         pinned_keys: _abc.Iterable[Global___PinnedKey] | None = ...,
         unrecorded_votes: Global___Backlog | None = ...,
         missing_evidence: Global___Backlog | None = ...,
@@ -2765,7 +2765,7 @@ class PinnedKey(_message.Message):
 Global___PinnedKey: _TypeAlias = PinnedKey  # noqa: Y015
 
 @_typing.final
-class ApproverPolicyInfo(_message.Message):
+class ApproverPolicy(_message.Message):
     """The approvers that a node follows."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2792,7 +2792,7 @@ class ApproverPolicyInfo(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApproverPolicyInfo: _TypeAlias = ApproverPolicyInfo  # noqa: Y015
+Global___ApproverPolicy: _TypeAlias = ApproverPolicy  # noqa: Y015
 
 @_typing.final
 class FileApprovers(_message.Message):

@@ -105,16 +105,6 @@ class Host:
         self.run(f"rm -rf {quoted}; mkdir -p {quoted}; tar -x --no-same-owner -C {quoted}", stdin=_archive("."))
         return directory
 
-    def refresh_source(self, environment: str) -> None:
-        """Replace the packages in a virtual environment with the working tree's. Services need a restart afterwards."""
-        script = """
-            cd lib/python3*/site-packages
-            rm -rf agent_consensus replication
-            tar -x --no-same-owner --strip-components=1
-            python3 -m compileall -q agent_consensus replication
-        """
-        self.run(script, cwd=environment, stdin=_archive("src/agent_consensus", "src/replication"))
-
     def power_on(self) -> None:
         """Start the host, and wait until it has booted."""
         if not self._disk.exists():

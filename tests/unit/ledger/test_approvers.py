@@ -11,7 +11,7 @@ from tests.support.approvers import Phone, enrolled, sample_approver_ledger
 from tests.support.ledger_builder import Forgery, LedgerBuilder, real_key
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
-from replication.api.messages import FollowedGroup
+from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import quotas
@@ -19,7 +19,7 @@ from replication.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOM
 from replication.ledger.results import TAKES_EFFECT
 from replication.node.core.local_voter import LocalVoter
 from replication.ordering.application import CommandError
-from replication.policy.approvers import ApproverPolicy
+from replication.policy.approvers import follow_approvers
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed
 from replication.schema.voting_rules import ClusterRules
@@ -384,7 +384,7 @@ def test_approver_policy_with_a_veto_from_one_trust_domain_never_approves(
     votes = {"anna": "approve", "bob": "reject", "carl": "approve"}
     approvals = {name: CountedApproval(value, 1, state.approvers[name].devices[0].key) for name, value in votes.items()}
     policy = ApproverPolicy(FollowedGroup("oncall", 2, 1, changes=True))
-    assert policy.vote(builder.proposal(action=action), approvals, state.approvers, state.epoch) == (
+    assert follow_approvers(policy, builder.proposal(action=action), approvals, state.approvers, state.epoch) == (
         vote and (vote, "follows oncall: bob")
     )
 

@@ -29,6 +29,8 @@ from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
 from replication.verify import verify_export
 
+VOTER_PARTS = [part for part in quotas.Part if part is not quotas.Part.COMMON]
+
 SMALL = replace(OPEN_ENDED, audit_log_mib=64)
 LARGE = {"log": "x" * 60_000}
 LONG_REASON = "\x01" * MAX_TEXT
@@ -249,7 +251,7 @@ def test_default_reserve_for_roots_lasts_30_days(voters: int, longest_seconds: i
 
 @pytest.mark.parametrize("change", ["remove", "replace", "add", "shrink"])
 def test_parts_after_a_change_add_up_to_the_total(builder: LedgerBuilder, change: str) -> None:
-    fill(builder, *(quotas.path("m4", part) for part in quotas.VOTER_PARTS))
+    fill(builder, *(quotas.path("m4", part) for part in VOTER_PARTS))
     changes = {
         "remove": Remove("m4"),
         "replace": Replace("m4", builder.voter("x1")),
@@ -260,7 +262,7 @@ def test_parts_after_a_change_add_up_to_the_total(builder: LedgerBuilder, change
     if change == "add":
         builder.block(builder.rejoin("x1"))
     state = builder.store.state
-    parts = [quotas.COMMON, *(quotas.path(voter, part) for voter in state.epoch.ids for part in quotas.VOTER_PARTS)]
+    parts = [quotas.COMMON, *(quotas.path(voter, part) for voter in state.epoch.ids for part in VOTER_PARTS)]
     most = sum(quotas.usage(state).values()) + sum(max(0, quotas.room(state, part)) for part in parts)
     assert 0 <= state.epoch.rules.audit_log_mib * 2**20 - most < 100
     assert refusal(builder, hold("alice")(builder)) == ""

@@ -12,12 +12,11 @@ from tests.support.ledger_builder import LedgerBuilder, real_key
 from replication._util.codec import encode
 from replication.admin.enrollment.addresses import ClusterPlanError
 from replication.admin.enrollment.provision import parse_policy
-from replication.api.messages import FollowedGroup
+from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.verdict_memory import MAX_VERDICTS, VerdictMemory
-from replication.policy.approvers import ApproverPolicy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue

@@ -15,14 +15,13 @@ from tests.support.checkpoints import archive_all, catch_up, installed
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
 from replication._util.codec import encode
-from replication.api.messages import FollowedGroup, LimitUsage
+from replication.api.messages import ApproverPolicy, FollowedGroup, LimitUsage
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS
 from replication.node.core.limit_keeper import LimitKeeper
 from replication.node.core.local_voter import LocalVoter
-from replication.policy.approvers import ApproverPolicy
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.schema.epochs import RepairClock, UpdateRules
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue

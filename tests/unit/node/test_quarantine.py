@@ -16,7 +16,7 @@ from tests.support.small_world import SmallWorld
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
-from replication.api.messages import FollowedGroup
+from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
@@ -26,7 +26,6 @@ from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cau
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
 from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
-from replication.policy.approvers import ApproverPolicy
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.schema.epochs import RepairClock

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from tests.support.approvers import enrolled
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
+from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
-from replication.policy.approvers import ApproverPolicy, groups_for, require_tool_groups
+from replication.policy.approvers import approver_policy_of, groups_for, require_tool_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
@@ -35,7 +36,7 @@ FILES = {
 
 @pytest.fixture
 def policy() -> ApproverPolicy | None:
-    return ApproverPolicy.of(PolicySettings(group="oncall", min_approvals=2, min_rejections=2), parse_policy(FILES))
+    return approver_policy_of(PolicySettings(group="oncall", min_approvals=2, min_rejections=2), parse_policy(FILES))
 
 
 @pytest.fixture
@@ -64,7 +65,7 @@ def test_groups_of_a_call_or_grant_depend_on_fixed_name_and_tool(
     hold = builder.proposal("quarantine", agent)
     call = replace(hold, action="permit", call=PendingCall(tool, 1, {}, fixed_parts))
     grant = replace(hold, action="grant", grant=GrantScope(tool, "to", 1, fixed_parts))
-    found = [" ".join(followed.group for followed in groups_for(policy.info, item)) for item in (hold, call, grant)]
+    found = [" ".join(followed.group for followed in groups_for(policy, item)) for item in (hold, call, grant)]
     assert found == ["oncall", groups, groups]
 
 

@@ -16,7 +16,7 @@ from replication.admin.doctor.checks import diagnose
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,
-    ApproverPolicyInfo,
+    ApproverPolicy,
     DeviceInfo,
     FollowedGroup,
     GetProposalRequest,
@@ -101,8 +101,8 @@ def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, vo
     approvers = [approver("anna", "https://one"), approver("bob", "https://one"), approver("carl", "https://two")]
     values = {"+": VoteValue.APPROVE, "-": VoteValue.REJECT}
     approvals = tuple(ApprovalInfo(vote[1:], values[vote[0]], "", 0, b"", 1) for vote in votes.split())
-    approver_policies = dict.fromkeys(("m1", "m2"), ApproverPolicyInfo(FollowedGroup("oncall", needed, 2))) | {
-        "m3": ApproverPolicyInfo(FollowedGroup("fabricated", 1, 1))
+    approver_policies = dict.fromkeys(("m1", "m2"), ApproverPolicy(FollowedGroup("oncall", needed, 2))) | {
+        "m3": ApproverPolicy(FollowedGroup("fabricated", 1, 1))
     }
     text = describe_awaited_approvals(replace(OPEN, approvals=approvals), approver_policies, approvers, 1)
     assert text.startswith(f"Group oncall decides for m1, m2: {expected}") if expected else not text
@@ -111,7 +111,7 @@ def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, vo
 
 
 def test_doctor_warns_if_approver_group_has_only_one_trust_domain() -> None:
-    statuses = statuses_with("node-2", approver_policy=ApproverPolicyInfo(FollowedGroup("oncall", 2, 2)))
+    statuses = statuses_with("node-2", approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)))
     approvers = [approver("anna", "https://one"), approver("bob", "https://one")]
     assert "requires 2 trust domains" in only_finding(observations(statuses, approvers=approvers))[2]
     assert diagnose(observations(statuses, approvers=[*approvers, approver("carl")])) == []
@@ -120,10 +120,10 @@ def test_doctor_warns_if_approver_group_has_only_one_trust_domain() -> None:
 def test_approver_status_after_a_veto_asks_for_no_more_approvals() -> None:
     proposal = replace(OPEN, approvals=(ApprovalInfo("bob", VoteValue.REJECT, "", 0, b"", 1),))
     approvers = [approver(name) for name in ("anna", "bob", "carl")]
-    text = describe_awaited_approvals(proposal, {"m1": ApproverPolicyInfo(FollowedGroup("oncall", 2, 1))}, approvers, 1)
+    text = describe_awaited_approvals(proposal, {"m1": ApproverPolicy(FollowedGroup("oncall", 2, 1))}, approvers, 1)
     assert "vetoed by @bob" in text
 
 
 def test_doctor_warns_if_approver_group_does_not_exist() -> None:
-    statuses = statuses_with("node-2", approver_policy=ApproverPolicyInfo(FollowedGroup("oncal", 2, 2)))
+    statuses = statuses_with("node-2", approver_policy=ApproverPolicy(FollowedGroup("oncal", 2, 2)))
     assert "does not exist" in only_finding(observations(statuses, approvers=[], rules=ClusterRules()))[2]

@@ -14,7 +14,7 @@ from tests.support.ledger_builder import LedgerBuilder, real_key
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,
-    ApproverPolicyInfo,
+    ApproverPolicy,
     DeviceInfo,
     FollowedGroup,
     HoldInfo,
@@ -168,7 +168,7 @@ def test_approvals_needed_counts_operators_and_approvers(
     )
     groups = [UnmetCondition("group oncall", required, ("@anna", "@bob", "@carl"))] if required else []
     stop = replace(stop, approvals=approvals, missing=(*stop.missing, *groups))
-    policies = dict.fromkeys(followers.split(), ApproverPolicyInfo(FollowedGroup("oncall", 2, 1)))
+    policies = dict.fromkeys(followers.split(), ApproverPolicy(FollowedGroup("oncall", 2, 1)))
     assert approvals_needed(stop, policies, approvers, 1) == expected
 
 

@@ -27,6 +27,7 @@ from agent_consensus.errors import InvalidToolCallError, PermitError, PermitUnav
 from agent_consensus.formats.transcripts import OVERSIZE
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._mcp import WITHDRAW_TIMEOUT_SECONDS
 from agent_consensus.integrations.mcp_proxy import messages
 from agent_consensus.integrations.mcp_proxy.messages import Message
 
@@ -37,7 +38,6 @@ MAX_WAITING: Final = 256
 
 MAX_TOOL_PAGES: Final = 100
 SERVER_TIMEOUT_SECONDS: Final = 30.0
-WITHDRAW_TIMEOUT_SECONDS: Final = 1.5
 
 GATE_ONLY_METHODS: Final = frozenset({
     "initialize", "server/discover", "logging/setLevel", "completion/complete", "subscriptions/listen", "tools/list",

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.files import atomic_write, read_protected
+from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
@@ -220,7 +220,7 @@ def settings_files(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
             "this host replaces a lost one, use the old host's settings."
         )
     files = _generate(directory, options) if options else {}
-    if target.exists() and any(_content_of(path) != content for path, content in files.items()):
+    if target.exists() and any(read_if_present(path) != content for path, content in files.items()):
         raise CallerError(
             f"The options differ from the voter's settings in {target}. Omit them to keep those settings, or edit "
             f"{shell_quote(target)}. Nothing was changed."
@@ -290,7 +290,7 @@ def installing_settings(directory: Path, files: Mapping[Path, bytes], group: str
     If the `with` block fails, the previous files are restored, so that a refused token leaves no settings behind.
     """
     gid = grp.getgrnam(group).gr_gid
-    previous = {path: old for path, content in files.items() if (old := _content_of(path)) != content}
+    previous = {path: old for path, content in files.items() if (old := read_if_present(path)) != content}
     try:
         for path in previous:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -309,7 +309,3 @@ def installing_settings(directory: Path, files: Mapping[Path, bytes], group: str
             else:
                 write_config_file(path, old, 0o640, gid)
         raise
-
-
-def _content_of(path: Path) -> bytes | None:
-    return path.read_bytes() if path.is_file() else None

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Final, TypeVar
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.files import require_owned, write_file
+from replication._util.files import read_if_present, require_owned, write_file
 from replication._util.shell import shell_quote
 from replication._util.toml import ConfigError
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
@@ -103,14 +103,14 @@ class _Backup:
     def __init__(self, node_dir: NodeDirectory) -> None:
         self._directory = node_dir.policy
         self._copy = read_copy(node_dir.policy)
-        self._contents = {file: _content_of(file) for file in (node_dir.path / RECORD_FILE, node_dir.config)}
+        self._contents = {file: read_if_present(file) for file in (node_dir.path / RECORD_FILE, node_dir.config)}
 
     def restore(self) -> None:
         write_copy(self._directory, self._copy)
         for file, content in self._contents.items():
             if content is None:
                 file.unlink(missing_ok=True)
-            elif content != _content_of(file):
+            elif content != read_if_present(file):
                 write_file(file, content)
 
 
@@ -390,7 +390,9 @@ def _installing(directory: Path) -> Iterator[None]:
 def _remove_unused_shadow_file(directory: Path) -> None:
     """Remove the default file of `acp dev` once no node follows it, unless it has edits by the user."""
     file = directory.resolve() / SHADOW_FILE.name
-    if _content_of(file) == SHADOW_FILE.text.encode() and file not in map(followed_source, list_node_dirs(directory)):
+    if read_if_present(file) == SHADOW_FILE.text.encode() and file not in map(
+        followed_source, list_node_dirs(directory)
+    ):
         file.unlink()
 
 
@@ -467,10 +469,6 @@ def _write_policy_table(file: Path, config: NodeConfig) -> None:
         if parse_config(edited, str(file)) == config:
             text = edited.rstrip("\n") + "\n"
     write_file(file, text.encode(), ConfigError)
-
-
-def _content_of(file: Path) -> bytes | None:
-    return file.read_bytes() if file.is_file() else None
 
 
 def _approvers_of(policy: PolicySettings) -> str:

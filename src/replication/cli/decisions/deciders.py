@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
-from replication.api.messages import ApproverPolicyInfo, ClusterStatus, ProposalInfo
+from replication.api.messages import ApproverPolicy, ClusterStatus, ProposalInfo
 from replication.cli.common.key_file import KeyFile, read_confirmed
 from replication.cli.common.output import note
 from replication.client import Client
@@ -62,7 +62,7 @@ class Operator:
 
     def obstacle(self, proposal: ProposalInfo, choice: Choice) -> str:
         """Return why a vote would have no effect, or an empty string."""
-        tables = [tool_approvers(self._policies.get(voter, ApproverPolicyInfo()), proposal) for voter in self.names]
+        tables = [tool_approvers(self._policies.get(voter, ApproverPolicy()), proposal) for voter in self.names]
         if choice == "reject" or not all(tables):
             return ""
         groups = " and ".join(sorted({table.approvers.group for table in tables[0]}))
@@ -135,7 +135,7 @@ def has_chosen(proposal: ProposalInfo, name: str, choice: Choice) -> bool:
     return vote is not None and vote.value == choice
 
 
-def _policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicyInfo]:
+def _policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicy]:
     return {node: status.approver_policy for node, status in statuses.items() if status.approver_policy}
 
 

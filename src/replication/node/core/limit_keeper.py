@@ -10,6 +10,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final
 
+from agent_consensus.formats.names import account_of
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import Decision
 from replication.ledger.execution import Execution
@@ -18,7 +19,7 @@ from replication.node.core.limit_counter import DEFAULT_MAX_BYTES, LimitCounter,
 from replication.node.core.limit_totals import CallKind, LimitTotals
 from replication.policy.file.loading import PolicySet
 from replication.schema.epochs import Epoch
-from replication.schema.permits import PermitRequest, account_of, proposed_request
+from replication.schema.permits import PermitRequest, proposed_request
 from replication.schema.records import Disclosure, PendingCall, Proposal
 from replication.storage.approved_calls import ApprovedCall, approved_calls
 from replication.storage.database import Store, Write

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from replication._util.codec import CanonicalStruct, MalformedError, decode, encode
 from replication._util.limits import PROTOCOL_VERSION
+from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.crypto.keys import Signer
@@ -51,7 +52,7 @@ from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
-from replication.policy.approvers import ApproverPolicy, groups_for, tool_approvers
+from replication.policy.approvers import follow_approvers, groups_for, tool_approvers
 from replication.schema.epochs import Checkpoint, UpdateRules, read_checkpoint
 from replication.schema.permits import VerdictValue
 from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
@@ -253,7 +254,7 @@ class LocalVoter:
         policy = self.approver_policy
         if policy is None:
             return None
-        return policy.vote(item.proposal, item.approvals, state.approvers, state.epoch)
+        return follow_approvers(policy, item.proposal, item.approvals, state.approvers, state.epoch)
 
     def _vote_on_call(self, item: OpenProposal, call: PendingCall, tracked: VoteState) -> tuple[VoteValue, str] | None:
         """Return this voter's vote on a pending call, or None if it has none yet (§17.9)."""
@@ -526,12 +527,12 @@ class LocalVoter:
     def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:
         """Refuse a manual approval that would bypass the approvers whom the policy file names for the tool."""
         policy = self.approver_policy
-        if policy is None or not tool_approvers(policy.info, item.proposal):
+        if policy is None or not tool_approvers(policy, item.proposal):
             return None
         choice = self._approvers_vote(item)
         if choice is not None and choice[0] is VoteValue.APPROVE:
             return None
-        groups = " and ".join(sorted({followed.group for followed in groups_for(policy.info, item.proposal)}))
+        groups = " and ".join(sorted({followed.group for followed in groups_for(policy, item.proposal)}))
         message = (
             f"The policy file of {self._voter} leaves {item.id} to the approvers in {groups}. They decide in the "
             f"console, or with: acp approve {item.id} --device KEY_FILE"

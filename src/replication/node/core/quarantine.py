@@ -26,9 +26,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent_consensus.formats.names import covers, lineage
+from agent_consensus.formats.names import account_of, covers, lineage
 from replication._util.codec import MalformedError, digest_of, encode
 from replication._util.plural import pluralize
+from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, VoteValue
@@ -36,9 +37,9 @@ from replication.ledger.admission import split_evidence
 from replication.ledger.execution import Execution
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.node.core.call_counts import DEFAULT_MAX_CALLS, STORED_BYTES, CallCounts, Cause, CountedCall, CountRule
-from replication.policy.approvers import ApproverPolicy, groups_for
+from replication.policy.approvers import groups_for
 from replication.policy.file.loading import PolicySet
-from replication.schema.permits import PermitRequest, account_of, proposed_request
+from replication.schema.permits import PermitRequest, proposed_request
 from replication.schema.records import (
     ATTACK_MARK,
     Approval,
@@ -559,7 +560,7 @@ def _marked_approvals(execution: Execution, followed: ApproverPolicy | None) -> 
                 groups = [rule.group for rule in rules.group_rules(PERMIT)]
                 item = execution.base.open.get(approval.proposal) or execution.state.open.get(approval.proposal)
                 if followed is not None and item is not None:
-                    groups += [deciding.group for deciding in groups_for(followed.info, item.proposal)]
+                    groups += [deciding.group for deciding in groups_for(followed, item.proposal)]
                 if any(APPROVER + approval.approver in rules.groups.get(group, ()) for group in groups):
                     yield approval
 

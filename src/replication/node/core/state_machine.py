@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
+from replication.api.messages import ApproverPolicy
 from replication.consensus.model import VoteValue
 from replication.crypto.keys import Signer
 from replication.errors import OperatorError, PeerError, ReplicationError
@@ -60,7 +61,6 @@ from replication.ordering.messages import (
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Committed, Replica, Restored, Send
 from replication.ordering.safety_rules import SafetyState
-from replication.policy.approvers import ApproverPolicy
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
     MAX_ITEMS,

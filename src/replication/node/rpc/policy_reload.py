@@ -226,7 +226,7 @@ class PolicyReloader:
         """Raise `PolicyError` if a policy adds a group of approvers that could never approve."""
         epoch = self._driver.core.application.epoch
         # A group that has shrunk since the node started must not block an urgent edit of the rules.
-        exempt = [] if self._policy.approvers is None else self._policy.approvers.info.groups
+        exempt = [] if self._policy.approvers is None else self._policy.approvers.groups
         default = default_group(policy.settings)
         if default is not None and default not in exempt and (problem := group_problem(default, epoch)):
             raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")

@@ -346,7 +346,7 @@ def status(
         version=VERSION,
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
-        approver_policy=None if (policy := core.local_voter.approver_policy) is None else policy.info,
+        approver_policy=core.local_voter.approver_policy,
         pinned_keys=tuple(messages.PinnedKey(*pin) for pin in sorted(pinned_keys.items())),
         certificate_expires_ms=tls.expires_ms,
         certificate_lifetime_ms=tls.lifetime_ms,

@@ -20,7 +20,7 @@ from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
-from replication.policy.approvers import ApproverPolicy
+from replication.policy.approvers import approver_policy_of
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
 from replication.policy.evaluation import Evaluation
@@ -64,7 +64,7 @@ class ActivePolicy:
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
         self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
-        self.approvers = ApproverPolicy.of(settings, self.policy_set)
+        self.approvers = approver_policy_of(settings, self.policy_set)
         self._inline: asyncio.Future[InlinePolicy | None] | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir

@@ -21,6 +21,7 @@ from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.paths import (
     PATHS,
+    REMOTE_URL,
     Access,
     SensitivePaths,
     ambiguity,
@@ -52,7 +53,6 @@ _PROSE_NAMES: Final = names(
 _TEXT_NAMES: Final = _PROSE_NAMES | names("content contents text string str old new pattern regex query q patch diff")
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-_URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
 _SPACE: Final = re.compile(r"\s")
 _COMMAND_START: Final = re.compile(
     r"\s*+(?:#![^\n]{0,40}sh\b|([\w./-]{1,64}+)(?: [a-z]\S{0,40}+){0,3}? ++(?:--?\w|[/~$'\"|>]|\.\.?/|https?://|\w++=))"
@@ -261,7 +261,7 @@ class _Inspection:
                     yield from self._check_path(path, Access.ANY, argument)
                     if finding := ambiguity(path):
                         yield finding
-            is_url = _URL.match(text) and not (is_path and has_parent_step(text))
+            is_url = REMOTE_URL.match(text) and not (is_path and has_parent_step(text))
             if is_url or (is_command and not isinstance(argument.value, str)):
                 continue
             has_space = _SPACE.search(text.strip()) is not None

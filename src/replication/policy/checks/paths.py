@@ -21,6 +21,9 @@ PATHS: Final = "paths"
 UNKNOWN: Final = "\ufffd"
 """Stands for text that is known only when a command runs."""
 
+REMOTE_URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
+"""The start of a URL that names no local file."""
+
 MAX_EXPANSIONS: Final = 64
 """The number of alternatives up to which braces are expanded."""
 

@@ -15,6 +15,7 @@ from replication.policy.checks import shell_rules as rules
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.paths import (
+    REMOTE_URL,
     UNKNOWN,
     Access,
     SensitivePaths,
@@ -48,7 +49,6 @@ _VITAL_DIRECTORY: Final = re.compile(
     r"|/var/lib/(?!apt)[^/]+|/usr/[^/]+|(?:.*/)?\.git"
 )
 _LOOPBACK: Final = re.compile(r"(?:\w+://)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])(?::[\d\ufffd]*)?(?:[/?].*)?")
-_URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
 _REMOTE_FILE: Final = re.compile(r"[^/:\s]{2,}+:")
 _SOCKET_FILE: Final = re.compile(r"/dev/(?:tcp|udp)/")
 _UPLOAD: Final = (
@@ -538,7 +538,7 @@ class _Analysis(ScriptWalker):
                 self._access(literal, Access.WRITE)
             elif _OPENS_FILE.search(before):
                 self._access(literal, Access.READ)
-            elif "/" in literal and " " not in literal and not _URL.match(literal):
+            elif "/" in literal and " " not in literal and not REMOTE_URL.match(literal):
                 self._mention(literal, Access.READ)
 
     # ------------------------------------------------------------------------------------------------------------ files
@@ -832,7 +832,7 @@ def _is_interactive(sudo: _Command, words: Sequence[Word]) -> bool:
 
 def _paths_in(argument: str) -> list[str]:
     """Return the paths that an argument can name, as in `--file=PATH`, `-fPATH`, `name=@PATH` or `host:PATH`."""
-    if _URL.match(argument) or argument.startswith(("--exclude", "--ignore", "--env-file")):
+    if REMOTE_URL.match(argument) or argument.startswith(("--exclude", "--ignore", "--env-file")):
         return []
     if re.search(r"\s", argument):
         return [argument] if is_rooted(argument) or re.match(r"[^\s/]*+/", argument) else []
@@ -844,7 +844,7 @@ def _downloaded_files(command: _Command) -> list[str]:
     """Return the names under which an HTTP client may save what it downloads."""
     named = [value.text for option, value in pairwise(command.words) if re.fullmatch("-[a-zA-Z]*[oO]", option.text)]
     named += [word.text for word in command.values(_OUTPUT_OPTIONS)]
-    files = [text for text in named if not _URL.match(text) and not text.startswith("-")]
+    files = [text for text in named if not REMOTE_URL.match(text) and not text.startswith("-")]
     if not files and (command.program == "wget" or has_argument(command.arguments, "-[a-zA-Z]{0,6}O.*|--remote-name")):
         files = [word.text.partition("?")[0].rpartition("/")[2] for word in command.operands]
     return list(dict.fromkeys(filter(None, files)))

@@ -19,6 +19,7 @@ from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
 from replication.policy.file.hosts import require_host_entry
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
+from replication.schema.voting_rules import MAX_LIMIT_WINDOW_DAYS
 
 BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "shell", "sql", "judge")
 """The names of the built-in checks, which `skip` accepts."""
@@ -42,7 +43,6 @@ DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 MAX_AMOUNT: Final = 10**18
-MAX_LIMIT_WINDOW: Final = "366d"
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?:[^/?#]*@)?+([\w.*-]+\*)(?:[:/?#]|\Z)")
@@ -109,12 +109,13 @@ class LimitTable:
             reject_setting("max", self.max, f"it must be above 0 and at most {MAX_AMOUNT:.0e}")
         if self.sum is None and self.max % 1:
             reject_setting("max", self.max, "a limit without sum counts calls; write a whole number, or add sum")
+        longest = f"{MAX_LIMIT_WINDOW_DAYS}d"
         try:
-            is_valid = self.window_ms <= parse_duration_ms(MAX_LIMIT_WINDOW, "window")
+            is_valid = self.window_ms <= parse_duration_ms(longest, "window")
         except UsageError:
             is_valid = False
         if not is_valid:
-            reject_setting("window", self.window, f'it must be a duration such as "24h", up to "{MAX_LIMIT_WINDOW}"')
+            reject_setting("window", self.window, f'it must be a duration such as "24h", up to "{longest}"')
 
     @property
     def window_ms(self) -> int:

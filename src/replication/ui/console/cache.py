@@ -112,7 +112,7 @@ class ConsoleCache:
         self.cluster = "" if genesis is None else genesis.cluster
         self.epochs: EpochChain | None = None if genesis is None else client.epoch_chain()
         self.approvers: tuple[messages.ApproverInfo, ...] = ()
-        self.approver_policies: dict[str, messages.ApproverPolicyInfo] = {}
+        self.approver_policies: dict[str, messages.ApproverPolicy] = {}
         """The self-reported policy of each voter that uses the `approvers` policy."""
         self.open: tuple[ProposalInfo, ...] = ()
         self.recent_decisions: tuple[ProposalInfo, ...] = ()

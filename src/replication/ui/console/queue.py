@@ -6,11 +6,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from agent_consensus.formats.names import lineage
+from agent_consensus.formats.names import account_of, lineage
 from replication._util.turns import in_turns
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.schema.permits import account_of
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.review import kind_of
 from replication.ui.text.status import urgency

@@ -13,13 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from agent_consensus.formats.names import account_of
 from replication._util.limits import parse_proposal_id
 from replication.activity.seen import SeenReader
 from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
-from replication.schema.permits import account_of
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser

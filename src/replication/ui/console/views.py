@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from replication.activity.outcomes import Call
-from replication.api.messages import ApproverPolicyInfo, FollowedGroup, Membership, ProposalInfo
+from replication.api.messages import ApproverPolicy, FollowedGroup, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
@@ -149,7 +149,7 @@ def rows(
     proposal: ProposalInfo,
     membership: Membership | None,
     overview: ClusterOverview | None,
-    approver_policies: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicy],
 ) -> list[VoterRow]:
     """Build the vote table: a row for each current voter, and for each approver or former voter who voted."""
     voters = [] if membership is None else [voter.id for voter in membership.voters]

@@ -15,7 +15,7 @@ from replication._util.plural import pluralize
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,
-    ApproverPolicyInfo,
+    ApproverPolicy,
     Decision,
     ExecutionOutcome,
     FollowedGroup,
@@ -111,7 +111,7 @@ def describe_missing(proposal: ProposalInfo) -> str:
 
 def describe_awaited_approvals(
     proposal: ProposalInfo,
-    approver_policies: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicy],
     approvers: Sequence[ApproverInfo],
     max_faulty: int,
     *,
@@ -142,7 +142,7 @@ def vote_counts(
     proposal: ProposalInfo,
     approver: ApproverInfo,
     rules: ClusterRules,
-    approver_policies: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicy],
 ) -> bool:
     """Return whether an approver's vote on a proposal counts toward a voting rule or a node's policy."""
     groups = {rule.group for rule in rules.approval.group_rules(ruled_as(proposal.action))}
@@ -212,7 +212,7 @@ def _describe_group_shortfall(
 
 def approvals_needed(
     proposal: ProposalInfo,
-    approver_policies: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicy],
     approvers: Sequence[ApproverInfo],
     max_faulty: int,
 ) -> int | None:
@@ -244,7 +244,7 @@ def approvals_needed(
 
 
 def group_counts(
-    action: str, approver: ApproverInfo, rules: ClusterRules, approver_policies: Mapping[str, ApproverPolicyInfo]
+    action: str, approver: ApproverInfo, rules: ClusterRules, approver_policies: Mapping[str, ApproverPolicy]
 ) -> bool:
     """Return the result of `vote_counts` for a hold that is not proposed yet."""
     groups = {rule.group for rule in rules.approval.group_rules(action)}
