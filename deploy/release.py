@@ -23,7 +23,7 @@ VERSION: Final = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
     """Run a program, and return its output without surrounding white space."""
-    print("+", *command, file=sys.stderr)
+    sys.stderr.write(f"+ {' '.join(map(str, command))}\n")
     result = subprocess.run(command, cwd=cwd, stdout=subprocess.PIPE, text=True, check=False)
     if result.returncode:
         sys.exit(f"{result.stdout}{command[0]} failed with exit code {result.returncode}. dist/ is unchanged.")

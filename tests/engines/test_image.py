@@ -1,14 +1,22 @@
-"""Build the wheels and the image as deploy/docs/get-started/install.md describes, and check their contents."""
+"""Build the image and a whole release as deploy/docs/get-started/install.md describes, and check their contents."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
+import shlex
+import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from deploy import packages
-from tests.engines.lab import Host, wait_until
+from tests.docs.pages import DOCS, code_blocks
+from tests.engines.lab import IMAGE, Host, wait_until
+from tests.engines.lab.hosts import source_archive
 
 from replication import __version__
 
@@ -78,14 +86,94 @@ def test_image_after_source_change_differs_only_in_last_layer(docker: Host, chec
     assert before["RootFS"]["Layers"][-1] != after["RootFS"]["Layers"][-1]
 
 
-def test_wheel_installs_with_the_runtime_lock_alone(docker: Host, checkout: str) -> None:
+def shell(script: str, cwd: Path) -> str:
+    """Run a script on this machine, with the programs that `make release` installed beside `cwd`."""
+    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "MAKEFLAGS")}
+    environment["PATH"] = f"{cwd.parent}/.venv-release/programs/bin:{os.environ['PATH']}"
+    return subprocess.check_output(["bash", "-ec", script], cwd=cwd, env=environment, text=True).strip()
+
+
+def components(sbom: Path) -> set[str]:
+    """Return the package URLs in an SBOM, without their qualifiers."""
+    return {item["purl"].partition("?")[0] for item in json.loads(sbom.read_bytes())["components"] if "purl" in item}
+
+
+@pytest.fixture(scope="module")
+def dist(docker: Host, checkout: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The output of `make release`. It runs on this machine, which reaches the registries, with the lab's Docker."""
+    clone, programs = tmp_path_factory.mktemp("clone"), tmp_path_factory.mktemp("programs")
+    subprocess.run(["tar", "-x", "-C", clone], input=source_archive(), check=True)
+    (clone / "deploy/helm/agent-consensus/stray.key").write_text("secret")
+    (programs / "docker").write_text(f'#!/bin/sh\nexec {shlex.join(docker.command_line("docker", cwd=checkout))} "$@"')
+    (programs / "docker").chmod(0o755)
     script = f"""
-        make wheel
-        python3 -m venv ../installed
-        . ../installed/bin/activate
-        pip install --quiet --no-compile --require-hashes -r dist/runtime.lock
-        pip install --quiet --no-compile --no-deps dist/agent_consensus-{__version__}-py3-none-any.whl
-        pip check
-        acp --version
+        git init; git add .; git -c user.name=Test -c user.email=test@example.com commit --message Release
+        git tag v{__version__}; git checkout --detach
+        mkdir dist; touch dist/stale.whl
+        PATH={programs}:$PATH RELEASE_FLAGS='--tag v{__version__}' make release ENVIRONMENTS=.
     """
-    assert __version__ in docker.run(script, cwd=checkout, timeout=600).stdout.splitlines()[-1]
+    shell(script, clone)
+    return clone / "dist"
+
+
+def test_release_checksums_and_provenance_cover_every_file_and_name_the_commit(dist: Path) -> None:
+    listed = {name: digest for digest, name in map(str.split, (dist / "SHA256SUMS").read_text().splitlines())}
+    assert {*listed, "SHA256SUMS"} == {file.name for file in dist.iterdir()} - {"stale.whl"}
+    statement = json.loads((dist / "provenance.json").read_bytes())
+    del listed["provenance.json"]
+    assert {item["name"]: item["digest"]["sha256"] for item in statement["subject"]} == listed
+    [source] = statement["predicate"]["buildDefinition"]["resolvedDependencies"]
+    assert source["digest"]["gitCommit"] == shell("git rev-parse HEAD", dist)
+
+
+def test_release_verification_passes_until_a_file_changes(dist: Path, tmp_path: Path) -> None:
+    [verify] = (code for _, code in code_blocks(DOCS / "get-started/install.md") if "SHA256SUMS" in code)
+    shell(verify, dist)
+    for name in ("SHA256SUMS", "runtime.lock"):
+        shutil.copy(dist / name, tmp_path)
+    assert shell(verify, tmp_path) == "runtime.lock: OK"
+    with pytest.raises(subprocess.CalledProcessError):
+        shell(f"echo >> runtime.lock; {verify}", tmp_path)
+
+
+def test_release_packages_install_and_run(dist: Path, tmp_path: Path) -> None:
+    script = f"""
+        cd {tmp_path}
+        {sys.executable} -m venv installed
+        installed/bin/pip install --quiet --no-compile --require-hashes -r {dist}/runtime.lock
+        installed/bin/pip install --quiet --no-compile --no-index {dist}/agent_consensus{{,_harness}}-*.whl
+        installed/bin/acp-harness list
+        installed/bin/acp --version | grep -F {__version__}
+        installed/bin/pip uninstall --yes agent-consensus agent-consensus-harness
+        installed/bin/pip install --quiet --no-index {dist}/agent_consensus_client-*.whl
+        installed/bin/python -c 'from agent_consensus import PermitClient'
+
+        npm install --offline --prefix . {dist}/agent-consensus-client-{__version__}.tgz
+        node --input-type=module --eval 'import {{ PermitClient }} from "agent-consensus-client"'
+    """
+    shell(script, dist)
+
+
+def test_release_chart_uses_the_image_and_has_no_ignored_file(dist: Path) -> None:
+    chart = f"agent-consensus-{__version__}.tgz"
+    assert IMAGE in shell(f"helm template acp {chart} --set mode=trial", dist)
+    assert "stray.key" not in shell(f"tar --list --file {chart}", dist)
+
+
+def test_release_sbom_lists_exactly_the_packages_and_their_locked_dependencies(dist: Path) -> None:
+    locked = re.findall(r"^(\S+)==(\S+)", shell("cat *.lock", dist), re.MULTILINE)
+    wheels = [(f"agent-consensus{suffix}", __version__) for suffix in ("", "-client", "-harness")]
+    python = {f"pkg:pypi/{name}@{version}" for name, version in locked + wheels}
+    assert components(dist / "packages.cdx.json") == {*python, f"pkg:npm/agent-consensus-client@{__version__}"}
+
+
+def test_release_image_loads_and_its_sbom_lists_what_is_installed(dist: Path, docker: Host) -> None:
+    archive = dist / f"agent-consensus-image-{__version__}.tar"
+    docker.run(f"docker rmi --force --no-prune {IMAGE}; docker load", stdin=archive.read_bytes(), timeout=600)
+    run = RUN.replace(TAG, IMAGE)
+    installed = json.loads(docker.run(f"{run} python -", stdin=INSPECT).stdout)["packages"]
+    listed = components(dist / "image.cdx.json")
+    assert installed["agent-consensus"] == __version__
+    assert {f"pkg:pypi/{re.sub('[_.]', '-', name.lower())}@{version}" for name, version in installed.items()} <= listed
+    debian = docker.output(f"{run} dpkg-query --show").splitlines()
+    assert sum(url.startswith("pkg:deb/") for url in listed) == len(debian)

@@ -102,7 +102,7 @@ class Host:
     def copy_source(self, directory: str) -> str:
         """Replace a directory with the files of the working tree that Git does not ignore, and return its path."""
         quoted = shlex.quote(directory)
-        self.run(f"rm -rf {quoted}; mkdir -p {quoted}; tar -x --no-same-owner -C {quoted}", stdin=_archive("."))
+        self.run(f"rm -rf {quoted}; mkdir -p {quoted}; tar -x --no-same-owner -C {quoted}", stdin=source_archive())
         return directory
 
     def power_on(self) -> None:
@@ -170,10 +170,10 @@ class Host:
         run("chmod", "-R", "u=rwX,go=rX", self._disk / "upper")
 
 
-def _archive(*paths: str) -> bytes:
-    """Return a tar archive of the tracked and the new files below some paths of the working tree."""
+def source_archive() -> bytes:
+    """Return a tar archive of the tracked and the new files of the working tree."""
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
-    listed = run(*git, "ls-files", "-z", "--cached", "--others", "--exclude-standard", *paths).stdout.split("\0")
+    listed = run(*git, "ls-files", "-z", "--cached", "--others", "--exclude-standard").stdout.split("\0")
     names = "\0".join(name for name in listed if name and (ROOT / name).exists())
     command = ["tar", "-c", "-C", str(ROOT), "--ignore-failed-read", "--null", "--files-from=-"]
     result = subprocess.run(command, input=names.encode(), capture_output=True, check=False)

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from agent_consensus.formats.names import account_of
 from replication.consensus.__main__ import main
 
 
