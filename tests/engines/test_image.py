@@ -21,6 +21,7 @@ from tests.engines.lab.hosts import source_archive
 from replication import __version__
 
 TAG = "agent-consensus:contents"
+RELEASE_TAG = "agent-consensus:release"
 RUN = f"docker run --rm --interactive --read-only --cap-drop ALL --network none {TAG}"
 
 INSPECT = """
@@ -104,7 +105,9 @@ def dist(docker: Host, checkout: str, tmp_path_factory: pytest.TempPathFactory) 
     clone, programs = tmp_path_factory.mktemp("clone"), tmp_path_factory.mktemp("programs")
     subprocess.run(["tar", "-x", "-C", clone], input=source_archive(), check=True)
     (clone / "deploy/helm/agent-consensus/stray.key").write_text("secret")
-    (programs / "docker").write_text(f'#!/bin/sh\nexec {shlex.join(docker.command_line("docker", cwd=checkout))} "$@"')
+    # The image gets another name, so that it does not replace the image of the other tests.
+    command = shlex.join(docker.command_line("docker", cwd=checkout))
+    (programs / "docker").write_text(f'#!/bin/bash\nexec {command} "${{@/{IMAGE}/{RELEASE_TAG}}}"')
     (programs / "docker").chmod(0o755)
     script = f"""
         git init; git add .; git -c user.name=Test -c user.email=test@example.com commit --message Release
@@ -169,8 +172,8 @@ def test_release_sbom_lists_exactly_the_packages_and_their_locked_dependencies(d
 
 def test_release_image_loads_and_its_sbom_lists_what_is_installed(dist: Path, docker: Host) -> None:
     archive = dist / f"agent-consensus-image-{__version__}.tar"
-    docker.run(f"docker rmi --force --no-prune {IMAGE}; docker load", stdin=archive.read_bytes(), timeout=600)
-    run = RUN.replace(TAG, IMAGE)
+    docker.run(f"docker rmi {RELEASE_TAG}; docker load", stdin=archive.read_bytes(), timeout=600)
+    run = RUN.replace(TAG, RELEASE_TAG)
     installed = json.loads(docker.run(f"{run} python -", stdin=INSPECT).stdout)["packages"]
     listed = components(dist / "image.cdx.json")
     assert installed["agent-consensus"] == __version__

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 import shutil
 import subprocess
@@ -166,6 +167,7 @@ def test_every_runtime_dependency_has_lower_bound() -> None:
 def test_every_package_and_wheel_has_the_same_version() -> None:
     projects = [ROOT / "pyproject.toml", *ROOT.glob("src/*/pyproject.toml")]
     versions = [tomllib.loads(path.read_text())["project"]["version"] for path in projects]
+    versions.append(json.loads((ROOT / "src/typescript/package.json").read_text())["version"])
     assert {*versions, agent_consensus.__version__} == {replication.__version__}
 
 

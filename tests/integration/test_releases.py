@@ -1,14 +1,16 @@
-"""Every release opens the node directories that `tests.support.release` created with 0.3.0 and later releases."""
+"""Every release is compatible with what `tests.support.release` saved for 0.3.0 and later releases."""
 
 from __future__ import annotations
 
+import json
 import lzma
 import shutil
 from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.support.release import RELEASES, VOTER
+from tests.support.compatibility import broken_api, broken_formats
+from tests.support.release import FORMATS, RELEASES, VOTER
 
 from replication import __version__
 from replication.crypto.keys import SigningKey
@@ -18,6 +20,7 @@ from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, open_node_dir
 from replication.schema.genesis import GenesisError
 from replication.schema.status_list import Approver, Hold, PendingAction
+from replication.sidecar.native import openapi_document
 from replication.storage.database import Store
 from replication.storage.scrubber import scrub
 from replication.storage.verdict_log import VerdictLog
@@ -68,15 +71,58 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
         assert core.replica.hard_state.commit is not None
 
 
-def test_node_directory_of_version_0_1_0_is_refused_and_left_unchanged(tmp_path: Path) -> None:
-    node_dir = NodeDirectory(shutil.copytree(RELEASES.parent / "obsolete" / "0.1.0", tmp_path / "node-1"))
+@pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)
+def test_formats_and_http_api_have_only_grown_since_each_release(release: Path) -> None:
+    """tests/unit/schema/test_formats.py checks that `FORMATS` describes the current code."""
+    assert broken_formats((release / "formats.txt").read_text("utf-8"), FORMATS.read_text("utf-8")) == []
+    assert list(broken_api(json.loads((release / "openapi.json").read_bytes()), json.loads(openapi_document()))) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_compatible"),
+    [
+        ("vote\n", "vote\n  note: int = 0\n", True),
+        ("out\n", "out\n  note: int = unset\n", True),
+        ("'no' | 'yes'", "'maybe' | 'no' | 'soon' | 'yes'", True),
+        ("vote\n", "vote\n  note: int\n", False),
+        ("out\n", "out\n  note: int = 0\n", False),
+        ("'no' | ", "", False),
+        ("  size: int = 1\n", "", False),
+        ("= 1", "= 2", False),
+        ("vote", "ballot", False),
+    ],
+)
+def test_format_comparison_accepts_only_additions_that_keep_old_bytes(old: str, new: str, is_compatible: bool) -> None:
+    released = "vote\n  value: 'no' | 'yes'\n\nrules, with defaults written out\n  size: int = 1\n"
+    assert (not broken_formats(released, released.replace(old, new))) is is_compatible
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_compatible"),
+    [
+        ('"properties":{', '"properties":{"note":{},', True),
+        ("Default: the caller.", "Other words.", True),
+        ("/v1/withdraw", "/v1/cancel", False),
+        ('"wait_seconds":', '"wait":', False),
+        ('"required":["tool"', '"required":["tool","agent"', False),
+        ('"minLength":1', '"minLength":1,"maxLength":9', False),
+    ],
+)
+def test_api_comparison_accepts_only_prose_and_optional_fields(old: str, new: str, is_compatible: bool) -> None:
+    released = openapi_document().decode()
+    assert old in released
+    assert (not list(broken_api(json.loads(released), json.loads(released.replace(old, new))))) is is_compatible
+
+
+def test_node_directory_of_version_0_2_0_is_refused_and_left_unchanged(tmp_path: Path) -> None:
+    node_dir = NodeDirectory(shutil.copytree(RELEASES.parent / "obsolete" / "0.2.0", tmp_path / "node-1"))
     for file in node_dir.required:  # The sample has no keys or TLS certificates.
         file.parent.mkdir(exist_ok=True)
         file.touch()
     before = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")}
 
     with (
-        pytest.raises(GenesisError, match=r"created by version 0\.1\.0.*create a new cluster"),
+        pytest.raises(GenesisError, match=r"created before version 0\.3\.0.*create a new cluster"),
         open_node_dir(node_dir.path),
     ):
         pass

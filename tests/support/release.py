@@ -1,7 +1,7 @@
 """The generator of the small node directory that all later releases must be able to open.
 
 Run it with `python -m tests.support.release`. The output is the directory of a real node, without its keys and TLS
-certificates, which are standard PEM files.
+certificates, which are standard PEM files. Beside it are the descriptions of the record formats and the HTTP API.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import json
 from tests.support.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
 from replication import __version__
 from replication._util.codec import encode
 from replication.errors import PermitPendingError
+from replication.sidecar.native import openapi_document
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
+FORMATS = RELEASES.parent / "formats.txt"
 VOTER = "node-2"
 
 
@@ -61,6 +64,8 @@ def main() -> None:
     """
     directory = RELEASES / __version__
     directory.mkdir(parents=True)
+    shutil.copy(FORMATS, directory)
+    (directory / "openapi.json").write_bytes(json.format(openapi_document()) + b"\n")
     with tempfile.TemporaryDirectory() as scratch, provisioned_cluster(Path(scratch) / "cluster") as cluster:
         acp(cluster, "propose", "quarantine", "crew-7", "--evidence", '{"score": 0.97}')
         approve(cluster, 1, *cluster.ids[1:])

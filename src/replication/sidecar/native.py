@@ -170,7 +170,7 @@ async def _health(request: Request) -> Response:
 
 
 async def _openapi(_request: Request) -> Response:
-    return Response(HTTPStatus.OK, _openapi_text())
+    return Response(HTTPStatus.OK, openapi_document())
 
 
 _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
@@ -196,7 +196,7 @@ _REFUSALS: Final = {
 
 
 @cache
-def _openapi_text() -> bytes:
+def openapi_document() -> bytes:
     """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
     kinds = (PermitBody, CallBody, CallQuery, CallReference, CallList, Allowed, Replaced, Refusal, Status, Done)
     _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")

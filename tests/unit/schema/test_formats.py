@@ -2,7 +2,7 @@
 
 The file has each tag, field, type, bound and default, and no name of a class. Renaming a class leaves it unchanged;
 anything that would change which bytes are written or accepted shows as a difference. If that is intended, delete the
-file and run this test: it writes a new one. Released formats may only grow: see deploy/docs/operate/upgrade.md.
+file and run this test: it writes a new one. Released formats may only grow: see tests/integration/test_releases.py.
 """
 
 from __future__ import annotations
@@ -77,7 +77,9 @@ def describe(info: Any, paragraphs: set[str]) -> str:
 
 def default(field: inspect.Field) -> str:
     value = field.default if field.default_factory is NODEFAULT else field.default_factory()
-    return "" if value is NODEFAULT else f" = {encode(value).decode()}"
+    if value is NODEFAULT:
+        return "" if field.required else " = unset"
+    return f" = {encode(value).decode()}"
 
 
 def test_wire_formats_match_golden_file() -> None:

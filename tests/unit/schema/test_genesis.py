@@ -128,9 +128,9 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
     "more approvals than the group has": ("rules.approval", _approval({"g": ["n1"]}, {"g": 2}), "from 1 to 1"),
     "a default that is written out": ("executors", [], "canonical|reformatted"),
     "an empty name": ("name", "", "printable"),
-    "first obsolete format": ("type", "genesis", "created by version 0.1.0"),
-    "second obsolete format": ("type", "genesis-2", "created by version 0.1.0"),
-    "third obsolete format": ("type", "genesis-3", "created by version 0.1.0"),
+    "first obsolete format": ("type", "genesis", "created before version 0.3.0"),
+    "second obsolete format": ("type", "genesis-2", "created before version 0.3.0"),
+    "third obsolete format": ("type", "genesis-3", "created before version 0.3.0"),
 }  # fmt: skip
 
 
