@@ -16,14 +16,14 @@ from tests.support.kubernetes_tokens import ACCOUNT, TokenSigner, token_signer
 
 from replication.admin.enrollment.enrollment_files import make_request
 from replication.api.credentials import credential_paths
+from replication.cli.common.main import ExitCode
 from replication.crypto import pki
 from replication.crypto.renewal_messages import ISSUER_FILE, RenewalError
 from replication.crypto.roles import Role
-from replication.errors import CallerError
 from replication.issuer import workloads
 from replication.issuer.connection import IssuerConnection
 from replication.issuer.directory import DAY_MS, IssuerDirectory
-from replication.issuer.errors import IssuerError, IssuerUnavailableError, TokenMismatchError, TokenUnknownError
+from replication.issuer.errors import IssuerUnavailableError, TokenMismatchError, TokenUnknownError
 from replication.issuer.messages import Admission
 from replication.issuer.tokens import Token, parse_token
 
@@ -145,18 +145,17 @@ def test_token_command_with_bad_input_changes_nothing(cluster: IssuedCluster, si
     before = cluster.json("admin", "issuer", "list")
     assert {item["name"]: item["service_account"] for item in before["names"]}["taken"] == ACCOUNT
     account = f"--service-account {ACCOUNT} --oidc-url {signer.url}"
-    for arguments, reason in {
-        f"admin new {account}": CallerError.reason,
-        f"enforcer new --agent crew {account} --expires 1h": CallerError.reason,
-        f"enforcer new --agent crew --oidc-url {signer.url}": CallerError.reason,
-        "enforcer new --agent crew --service-account crew": CallerError.reason,
-        f"enforcer new --agent crew {account}/wrong": IssuerUnavailableError.reason,
-        f"enforcer node-1 --agent crew {account} --replace": IssuerError.reason,
-        f"enforcer taken --agent billing {account}": IssuerError.reason,
-        "enforcer taken --agent crew": IssuerError.reason,
+    for arguments, code in {
+        f"admin new {account}": ExitCode.USAGE,
+        f"enforcer new --agent crew {account} --expires 1h": ExitCode.USAGE,
+        f"enforcer new --agent crew --oidc-url {signer.url}": ExitCode.USAGE,
+        "enforcer new --agent crew --service-account crew": ExitCode.USAGE,
+        f"enforcer new --agent crew {account}/wrong": ExitCode.UNAVAILABLE,
+        f"enforcer node-1 --agent crew {account} --replace": ExitCode.OPERATOR,
+        f"enforcer taken --agent billing {account}": ExitCode.OPERATOR,
+        "enforcer taken --agent crew": ExitCode.OPERATOR,
     }.items():
-        result = cluster.run("admin", "issuer", "token", *arguments.split(), "--json", check=False)
-        assert reason in result.stdout + result.stderr
+        assert cluster.run("admin", "issuer", "token", *arguments.split(), check=False).code == code
     assert cluster.json("admin", "issuer", "list") == before
 
 
