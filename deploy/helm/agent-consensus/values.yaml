@@ -126,7 +126,7 @@ backup:
   passphraseSecret: ""
   # The volume needs room for `keep` + 1 complete copies of the audit log. Default: 10Gi.
   storage: ""
-  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
 # The service that issues and renews TLS certificates. Modes: trial and issuer.
@@ -160,7 +160,7 @@ issuer:
     # Default: RELEASE-issuer.
     name: ""
     annotations: {}
-  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
 # The publisher, the console and the notifier each have their own volume and their own viewer certificate.
@@ -177,7 +177,7 @@ publisher:
     # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP. The other types need `networkPolicy.statusListReaders`.
     type: ""
     annotations: {}
-  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
 # The web console. By default it is read-only, and you reach it with `kubectl port-forward` and a sign-in link.
@@ -194,7 +194,7 @@ console:
   service:
     type: ""
     annotations: {}
-  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
 # Sends notifications about proposals that need votes.
@@ -203,7 +203,7 @@ notifier:
   configSecret: ""
   # Mode: voter.
   tokenSecret: ""
-  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
 # Each list of sources has the format of `from` in a NetworkPolicy. The release's own pods are always admitted.

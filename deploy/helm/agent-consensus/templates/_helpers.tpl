@@ -119,7 +119,7 @@ securityContext: {{ toJson .Values.containerSecurityContext }}
 
 {{/* The resources of a container other than a node. Takes the component's `resources` value. */}}
 {{- define "acp.resources" -}}
-{{- $default := dict "requests" (dict "cpu" "10m" "memory" "96Mi") "limits" (dict "memory" "512Mi") -}}
+{{- $default := dict "requests" (dict "cpu" "50m" "memory" "96Mi") "limits" (dict "memory" "512Mi") -}}
 resources: {{ . | default $default | toJson }}
 {{- end }}
 
