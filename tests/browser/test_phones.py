@@ -247,7 +247,7 @@ def test_voting_rules_change_has_same_description_in_console_and_cli(team: Team)
     page = team.open(team.phones["bob"], proposal)
     expect(page.get_by_role("heading", level=1)).to_have_text(headline)
     expect(page.get_by_role("definition")).to_have_text("from 2 to not set")
-    assert headline in team.cluster.acp("proposal", "inbox").out
+    assert headline in team.cluster.acp("proposal", "list", "--open").out
     team.approve(proposal.id)
     assert headline in team.cluster.acp("show", proposal.id).out, (
         "the change must still be compared with the previous rules"

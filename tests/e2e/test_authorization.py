@@ -57,7 +57,6 @@ CALLS = {
     "replication.v1.AuditService/PrepareCheckpoint": {"operator", "admin"},
     "replication.v1.ClusterService/GetStatus": READ_ROLES,
     "replication.v1.ClusterService/ListVoters": READ_ROLES,
-    "replication.v1.ClusterService/SetLogLevel": {"admin"},
     "replication.v1.ClusterService/ReloadPolicy": {"operator", "admin"},
     "replication.v1.PermitService/RequestPermits": {"enforcer"},
     "replication.v1.PermitService/RequestApproval": {"enforcer"},

@@ -14,11 +14,12 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 
 from acp_harness.bench import measure
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.provision import DEFAULT_RULES, configure
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.client import Client, ClientConfig, call_id
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import ConflictError, NotFoundError
+from replication.node.setup.config import LogSettings
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -207,10 +208,19 @@ def test_call_id_appears_in_client_error_and_node_log(manual_cluster: Cluster, c
     for call in ("web-4711", printed_id[1]):
         log_line = rf'call={call} msg="VotingService.GetProposal from .* NOT_FOUND: Proposal prop-0404 does not exist'
         until(partial(has_logged, "node-2", log_line))
-    client.set_log_level("debug", node="node-3")
+
+    def set_log_level(level: str) -> None:
+        node_dir = manual_cluster.node_dir("node-3")
+        configure(node_dir, log=LogSettings(level))
+        assert manual_cluster.acp("policy", "reload", "--node-dir", str(node_dir)).code == 0
+        policy = client.status(node="node-3").policy
+        assert policy is not None
+        assert (policy.restart_keys, policy.pending_change) == ((), False)
+
+    set_log_level("debug")
     with call_id("web-4712"):
         client.close_proposal(propose(client, node="node-3").id, node="node-3")
-    client.set_log_level("info", node="node-3")
+    set_log_level("info")
     until(lambda: has_logged("node-3", r"call=web-4712 msg=.*Propose from admin finished .* OK"))
     assert "web-4712" not in manual_cluster.log("node-1"), "only the called node may log the call ID"
 

@@ -15,7 +15,7 @@ from tests.support.real_cluster import Cluster, until
 from replication._util.addresses import split_address
 from replication.admin.doctor.checks import STALLED_VOTE_MS
 from replication.admin.enrollment.provision import DEFAULT_RULES
-from replication.errors import ReplicationError, UsageError
+from replication.errors import ReplicationError
 from replication.node.setup.config import read_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -72,12 +72,6 @@ def test_metrics_and_health_checks_track_decisions_failover_and_quorum_loss(make
         assert (
             cluster.acp("node", "health", "--node-dir", str(cluster.node_dir("node-3")), "--service", "ready").code == 0
         )
-        assert client.set_log_level("debug", node="node-2") == "info"
-        result = cluster.acp("node", "log-level", "info", "--node", "node-2", "--json")
-        assert json.loads(result.out) == {"node": "node-2", "level": "info", "previous": "debug"}
-        assert cluster.acp("node", "log-level", "info").code == 2
-        with pytest.raises(UsageError, match="must be debug, info, warning or error"):
-            client.set_log_level("loud", node="node-2")
         status = client.status(node="node-3")
         leader = status.coordinator
         view = status.view

@@ -19,7 +19,6 @@ VALID_FIELDS: Final = {
     "voter_id": "node-1",
     "value": "VOTE_VALUE_APPROVE",
     "outcome": "EXECUTION_OUTCOME_FAILED",
-    "level": "LOG_LEVEL_INFO",
 }
 """Valid values for the fields that are not under test, so that a request passes as much validation as possible."""
 

@@ -75,15 +75,18 @@ def test_scenario_with_seeded_bug_fails(name: str, tmp_path: Path, capsys: pytes
 def test_equivocation_proof_against_byzantine_node_verifies(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The cluster is restarted after the run, and `acp audit equivocations` verifies both signatures locally."""
+    """The cluster is restarted after the run, and `acp verify` verifies both signatures locally."""
     code, run = run_scenario(capsys, name, "--output-dir", tmp_path / "run", "--keep-cluster")
     assert (code, run["status"]) == (ExitCode.OK, "passed"), run["reasons"]
     byzantine_voter = run["plan"]["schedule"][0]["voters"][0]
     directory = tmp_path / "run" / "cluster"
     with running_cluster(directory) as cluster:
-        result = cluster.acp("audit", "equivocations", "--json")
+        export = str(tmp_path / "audit.jsonl")
+        cluster.settle()
+        assert cluster.acp("audit", "export", "-o", export).code == ExitCode.OK
+        result = cluster.acp("verify", export, "--genesis", str(directory / "genesis.json"), "--json")
         assert result.code == ExitCode.OK, result.err
-        assert {(item["data"]["accused"], item["verified"]) for item in result.json} == {(byzantine_voter, True)}
+        assert result.json["faulty"] == [byzantine_voter]
         cluster.verify()
 
 

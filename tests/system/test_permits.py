@@ -121,7 +121,7 @@ def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
         with pytest.raises(PermitPendingError, match="prop-"):
             permits.permit("patient", "pay", LARGE, idempotency_key=key, wait=False)
     cluster.settle()
-    assert ") once for patient" in cluster.acp("proposal", "inbox").out
+    assert ") once for patient" in cluster.acp("proposal", "list", "--open").out
     approvers_decide(cluster, "patient")
     assert signed_form(permits.permit("patient", "pay", LARGE, idempotency_key="a")).certificate
     cluster.settle()

@@ -131,7 +131,6 @@ def test_pin_and_unpin_apply_to_an_open_connection(cluster: Cluster, proposal: P
         digest = error.value.metadata["key_digest"]
         assert f"acp node pin name-from-ca {digest}" in str(error.value)
         assert run_acp("node", "pin", "alice", digest, *node_dir).code == ExitCode.OK
-        assert run_acp("node", "pins", *node_dir, "--json").json == [{"name": "alice", "key_digest": digest}]
         assert requester(client.vote(proposal.id, "approve", node="node-1"), "node-1") == "alice"
         assert rejection(lambda: client.vote(proposal.id, "approve", node="node-2")) == "VOTE_NOT_ALLOWED"
         status = client.status(node="node-1")

@@ -119,13 +119,8 @@ def rotate(file: Path, max_bytes: int) -> None:
             os.truncate(file, 0)
 
 
-def log_level() -> str:
-    """Return the current log level of this process."""
-    return logging.getLevelName(logging.getLogger().level).lower()
-
-
 def set_log_level(level: str) -> None:
-    """Set the log level of this process to one of `config.LOG_LEVELS` until the process restarts."""
+    """Set the log level of this process to one of `config.LOG_LEVELS`."""
     root = logging.getLogger()
     root.setLevel(level.upper())
     # Below the warning level, these libraries log only their own internals.

@@ -50,15 +50,6 @@ class ExecutionOutcome(StrEnum):
     PARTIAL = "partial"
 
 
-class LogLevel(StrEnum):
-    """The minimum severity of the messages that a node logs."""
-
-    DEBUG = "debug"
-    INFO = "info"
-    WARNING = "warning"
-    ERROR = "error"
-
-
 # Responses
 
 
@@ -674,13 +665,6 @@ class ExportChunk(Struct, frozen=True):
     lines: tuple[str, ...]
 
 
-class LogLevelChange(Struct, frozen=True):
-    """The result of changing a node's log level."""
-
-    node_id: Name
-    previous: LogLevel
-
-
 class Counters(Struct, frozen=True):
     """The work that a node has done since its process started. CPU times are in seconds."""
 
@@ -1231,12 +1215,6 @@ class ListApproversRequest(Request[Approvers], frozen=True):
 
 class ReloadPolicyRequest(Request[PolicyReload], frozen=True):
     """A request that the node load its policy again from its own files."""
-
-
-class SetLogLevelRequest(Request[LogLevelChange], frozen=True):
-    """A request to change the node's log level until the node restarts."""
-
-    level: LogLevel
 
 
 def shadow_agents(statuses: Iterable[ClusterStatus]) -> list[str]:

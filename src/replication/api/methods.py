@@ -48,7 +48,6 @@ from replication.api.messages import (
     Request,
     RequestApprovalRequest,
     RevokeGrantRequest,
-    SetLogLevelRequest,
     SubmitStatementRequest,
     VerifyChainRequest,
     WatchRequest,
@@ -124,7 +123,6 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     GetStatusRequest: READERS,
     ListVotersRequest: READERS,
     ListApproversRequest: READERS,
-    SetLogLevelRequest: frozenset({Role.ADMIN}),
     ReloadPolicyRequest: OPERATORS,
 }
 

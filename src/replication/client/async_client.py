@@ -1099,20 +1099,6 @@ class AsyncClient:
         """
         return await self._call(messages.GetStatusRequest(), **options)
 
-    async def set_log_level(self, level: str, *, node: str, timeout_seconds: float | None = None) -> str:
-        """Set a node's log level until the node restarts. This requires the `admin` role.
-
-        Args:
-            level: `debug`, `info`, `warning` or `error`.
-            node: The voter ID of the node.
-            timeout_seconds: The time limit of the call. Defaults to the client's time limit.
-
-        Returns:
-            The previous log level.
-        """
-        request = messages.SetLogLevelRequest(level)  # type: ignore[arg-type]  # Validated before it is sent.
-        return (await self._call(request, timeout_seconds, node)).previous
-
     async def endpoint_of(self, voter_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
         """Return a voter's endpoint, and look it up in the cluster if it is not configured.
 

@@ -166,7 +166,6 @@ class Client:
     approvers = _blocking(AsyncClient.approvers)
     submit_statement = _blocking(AsyncClient.submit_statement)
     status = _blocking(AsyncClient.status)
-    set_log_level = _blocking(AsyncClient.set_log_level)
     endpoint_of = _blocking(AsyncClient.endpoint_of)
     survey = _blocking(AsyncClient.survey)
 

@@ -275,12 +275,6 @@ class EpochChain:
                     (f"{where}: epoch {end.epoch} ended with block {end.height}, so retired keys signed this block"),
                 )
 
-    def check_entry(self, epoch: int, sequence: int) -> None:
-        """Check that an audit entry's sequence number lies between the known start and end of `epoch`."""
-        for end in self.ends:
-            is_within = sequence >= end.size if epoch > end.epoch else sequence < end.size
-            require(is_within, f"entry {sequence} is not in epoch {epoch}, so retired keys signed it")
-
     def copy(self) -> EpochChain:
         """Return an independent copy of the epoch chain."""
         chain = EpochChain(self.genesis)

@@ -40,7 +40,7 @@ def render() -> Iterator[str]:
     yield "## Node configuration"
     yield (
         "Each node reads `config.toml` from its node directory. [`acp policy reload`](../guides/policy.md) "
-        "applies `[policy]`, and `[pinned_keys]` applies at once. Other changes need a restart."
+        "applies `[policy]` and `log.level`. `[pinned_keys]` applies at once. Other changes need a restart."
     )
     yield _keys_table(NodeConfig)
     yield "## Voting rules"

@@ -476,9 +476,6 @@ class Service:
         policy = messages.PolicyInfo("file", digest="digest", recent_errors=1, last_error="raised KeyError")
         return messages.PolicyReload(self.node, policy, "previous")
 
-    def set_log_level(self, _request: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevelChange:
-        return messages.LogLevelChange(self.node, messages.LogLevel.INFO)
-
 
 def decided(proposal: ProposalInfo, decision: Decision, cause: str) -> ProposalInfo:
     """Return a copy of a proposal with the given decision."""

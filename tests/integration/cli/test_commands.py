@@ -300,20 +300,20 @@ def test_proposal_list_and_show_display_proposals(acp: Run) -> None:
     assert (missing.code, missing.out) == (ExitCode.NOT_FOUND, "")
 
 
-def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
+def test_open_list_has_unvoted_proposals_first_and_suggests_working_commands(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.state.closes_ms = 4_000_000_000_000
-    empty = acp("proposal", "inbox", "--node", "node-2")
-    assert (empty.code, empty.out, "No proposals are waiting for node-2" in empty.err) == (ExitCode.OK, "", True)
+    empty = acp("proposal", "list", "--open", "--node", "node-2")
+    assert (empty.code, empty.out, "No proposals are open" in empty.err) == (ExitCode.OK, "", True)
     for target in ("agent-1", "agent-2"):
         acp("propose", "escalate", target)
     acp("vote", "1", "approve", "--node", "node-2")
-    mine = acp("proposal", "inbox", "--node", "node-2", "--json")
-    assert (mine.code, [item["id"] for item in mine.json]) == (ExitCode.OK, ["prop-0002"])
+    mine = acp("proposal", "list", "--open", "--node", "node-2", "--json")
+    assert (mine.code, [item["id"] for item in mine.json]) == (ExitCode.OK, ["prop-0002", "prop-0001"])
     monkeypatch.delenv("ACP_DIR")
     for flags in (("--dir", str(fake.directory), "--node", "node-3"), ("--node-dir", str(fake.directory / "node-4"))):
-        suggested = re.findall(r"acp (.*)", acp("proposal", "inbox", *flags).err)
+        suggested = re.findall(r"acp (.*)", acp("proposal", "list", "--open", *flags).err)
         *as_operator, as_approver = suggested
         assert [acp(*shlex.split(words)).code for words in as_operator] == [ExitCode.OK, ExitCode.OK]
         assert as_approver.endswith("--device KEY_FILE")
@@ -328,12 +328,12 @@ def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
     assert "acp vote prop-0001 approve --node ID" in default_inbox.err
 
 
-def test_long_inbox_shows_only_most_urgent_proposals(acp: Run, fake: FakeCluster) -> None:
+def test_long_open_list_shows_only_most_urgent_proposals(acp: Run, fake: FakeCluster) -> None:
     with Client.from_directory(fake.directory) as client:
         for number in range(60):
             client.propose("escalate", f"agent-{number}", window_ms=0, expiry_ms=1_000_000 - number)
-    short = acp("proposal", "inbox")
-    assert ("agent-59" in short.out, "agent-9" in short.out, len(acp("proposal", "inbox", "--json").json)) == (
+    short = acp("proposal", "list", "--open")
+    assert ("agent-59" in short.out, "agent-9" in short.out, len(acp("proposal", "list", "--open", "--json").json)) == (
         True,
         False,
         60,

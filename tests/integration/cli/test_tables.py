@@ -36,14 +36,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 @pytest.mark.parametrize(
     "command",
     [
-        ("proposal", "inbox"),
+        ("proposal", "list", "--open"),
         ("proposal", "list"),
         ("show", "1"),
         ("status",),
         ("doctor",),
         ("admin", "voters", "list"),
         ("audit", "log"),
-        ("audit", "equivocations"),
         ("audit", "report"),
         ("audit", "report", "--voter", "node-1"),
         ("faults",),

@@ -120,7 +120,6 @@ INVALID_FIELDS: list[tuple[type[Any], str, str, Iterable[Any]]] = [
     (messages.ListProposalsRequest, "page_size", "at most 500", (501,)),
     (messages.ListEntriesRequest, "page_size", "at most 500", (10**6,)),
     (messages.GetBlocsRequest, "threshold", "at most 1", (1.5, math.nan)),
-    (messages.SetLogLevelRequest, "level", "debug, info", (0, 5)),
 ]
 
 
@@ -174,7 +173,6 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
     [
         messages.Decision,
         messages.ExecutionOutcome,
-        messages.LogLevel,
         messages.ProposalStatus,
         messages.VoteValue,
         TallyCause,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from replication._util.logs import configure_logging, log_level, set_log_level
+from replication._util.logs import configure_logging, set_log_level
 
 
 @pytest.fixture
@@ -46,7 +46,6 @@ def test_set_log_level_takes_effect_at_runtime(stream: io.StringIO) -> None:
     log = logging.getLogger("replication.node.server")
     log.debug("hidden")
     set_log_level("debug")
-    assert log_level() == "debug"
     log.debug("shown")
     assert "hidden" not in stream.getvalue()
     assert "shown" in stream.getvalue()

@@ -507,8 +507,8 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
                 voter.id,
                 (f"the voter signed conflicting statements (proof in audit entry {voter.equivocation_entry})"),
                 (
-                    "Treat the voter's host as compromised. Inspect the proof with acp audit equivocations, then "
-                    "give the voter a new key with acp admin voters replace."
+                    "Treat the voter's host as compromised. Check the proof with acp audit export and acp verify, "
+                    "then give the voter a new key with acp admin voters replace."
                 ),
             )
 

@@ -30,7 +30,7 @@ _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permit
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or reduce permits.retention_days."
-_PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
+_PENDING_ADVICE: Final = "Decide the calls with acp approve, or quarantine the agent to close its calls."
 
 _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     Problem.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),

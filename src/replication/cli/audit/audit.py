@@ -1,4 +1,4 @@
-"""The `acp audit` commands `log`, `export` and `equivocations`."""
+"""The `acp audit` commands `log` and `export`."""
 
 from __future__ import annotations
 
@@ -10,24 +10,19 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
-from msgspec.structs import asdict
 
 from replication._util.files import atomic_write
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.shell import shell_quote
 from replication.api.messages import EntryInfo, Membership
-from replication.cli.common.main import ExitCode
-from replication.cli.common.options import GenesisOption, OutputOption
+from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, note, print_verbatim, table
 from replication.client import Client
-from replication.errors import ReplicationError, UnavailableError
-from replication.schema.records import AuditEventType, Equivocation
+from replication.errors import UnavailableError
+from replication.schema.records import AuditEventType
 from replication.ui.html import moment
 from replication.ui.text.entries import read_entry, summarize_entry
 from replication.ui.text.status import receipt_signer
-from replication.verify import EpochChain
-from replication.verify.equivocation import check_equivocation_proof
-from replication.verify.genesis_file import load_genesis
 
 RETRY_SECONDS = 1.0
 
@@ -155,46 +150,3 @@ def write_lines(path: Path, lines: Iterable[str]) -> int:
         for count, line in enumerate(lines, 1):  # noqa: B007  # used after the loop
             file.write(f"{line}\n".encode())
     return count
-
-
-def equivocations(client: Client, genesis: GenesisOption = None) -> CommandResult:
-    """List the voters that signed conflicting statements.
-
-    If the genesis file is available from --dir or --genesis, the command verifies both signatures of each equivocation
-    proof locally. It exits with code 7 if a proof is invalid.
-
-    Examples:
-        acp audit equivocations --dir cluster
-    """
-    trusted = client.config.genesis if genesis is None else load_genesis(genesis)
-    epochs = None if trusted is None else EpochChain(trusted)
-    if epochs is not None:
-        client.follow_epochs(epochs)
-    document = []
-    rows = []
-    for entry in iter_entries(client, kind=AuditEventType.EQUIVOCATION):
-        problem = "" if epochs is None else _proof_error(entry, epochs)
-        document.append({**asdict(entry), "verified": None if epochs is None else not problem, "problem": problem})
-        verification = "not checked" if epochs is None else f"NOT VERIFIED: {problem}" if problem else "VERIFIED"
-        cells = (entry.sequence, entry.proposal_id, entry.height, moment(entry.time_ms))
-        rows.append((*cells, summarize_entry(read_entry(entry)), verification))
-    return CommandResult(
-        document,
-        table("", (">entry", "proposal", ">height", "time", "summary", "signatures"), rows),
-        messages=""
-        if epochs
-        else "The signatures were not verified. To verify them, specify --genesis FILE or --dir DIR.",
-        code=ExitCode.VERIFICATION if any(item["problem"] for item in document) else ExitCode.OK,
-    )
-
-
-def _proof_error(entry: EntryInfo, known: EpochChain) -> str:
-    """Return the reason why an audit entry is not a valid equivocation proof, or an empty string if it is valid."""
-    try:
-        data = read_entry(entry).data
-        if not isinstance(data, Equivocation):
-            return "the entry is not an equivocation proof"
-        known.check_entry(check_equivocation_proof(data, known), entry.sequence)
-    except ReplicationError as error:
-        return str(error)
-    return ""

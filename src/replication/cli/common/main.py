@@ -113,7 +113,6 @@ COMMANDS: Final[Commands] = {
             """,
         ),
         "proposal list": (".decisions.proposal:list_proposals", "List proposals from oldest to newest."),
-        "proposal inbox": (".decisions.proposal:inbox", "List the open proposals that need your vote."),
         "proposal close": (".decisions.proposal:close", "Close voting on a proposal before its deadline."),
         "proposal certificate": (".decisions.proposal:certificate", "Fetch the decision certificate of a proposal."),
         "proposal receipt": (
@@ -184,7 +183,6 @@ COMMANDS: Final[Commands] = {
         "audit export": (".audit.audit:export", "Export the audit log as JSON Lines."),
         "audit archive": (".audit.archive:archive", "Archive the audit log, and vote to delete the archived blocks."),
         "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),
-        "audit equivocations": (".audit.audit:equivocations", "List the voters that signed conflicting statements."),
         "audit report": (
             ".audit.audit_report:report",
             "Summarize the cluster's decisions and each voter's participation.",
@@ -204,10 +202,8 @@ COMMANDS: Final[Commands] = {
         ),
         "node run": (".operations.node:run", "Run a node in the foreground."),
         "node health": (".operations.node:health", "Check the health of the node on this host."),
-        "node log-level": (".operations.node:log_level", "Change the log level of a running node."),
         "node pin": (".operations.node_pins:pin", "Allow a client's key to cast this node's vote remotely."),
         "node unpin": (".operations.node_pins:unpin", "Stop a client's key from casting this node's vote."),
-        "node pins": (".operations.node_pins:list_pins", "List the client keys that may cast this node's vote."),
         "node backup": (".operations.node:backup", "Back up a node to a file."),
         "node restore": (".operations.node:restore", "Restore a node directory or its database from a backup."),
         "service": (
@@ -547,7 +543,7 @@ def main(
     try:
         is_bare = commands is COMMANDS and not words and COMPLETION_VARIABLE not in os.environ
         if is_bare and _has_default_cluster():
-            words = ["proposal", "inbox"]  # more useful than the help when a cluster is configured
+            words = ["proposal", "list", "--open"]  # more useful than the help when a cluster is configured
         partial_line = os.environ.get("COMP_WORDS") or os.environ.get(
             "_TYPER_COMPLETE_ARGS", ""
         )  # bash, or other shells

@@ -171,7 +171,7 @@ def describe_update(
 
 
 def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object, ...]:
-    """Return a row of `acp proposal inbox`: the proposal ID, the remaining time and the missing votes."""
+    """Return a row of `acp proposal list --open`: the proposal ID, the remaining time and the missing votes."""
     summary = [
         describe_proposal(proposal, epochs).headline,
         f"{_format_votes(proposal)} {status.describe_missing(proposal)}".strip(),

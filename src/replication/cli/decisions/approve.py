@@ -103,7 +103,7 @@ def _require_id(proposal_id: str | None, *, yes: bool, option: str) -> None:
     """Refuse to decide on whatever is in the inbox, because an agent can add a call at any moment."""
     if proposal_id is None and (yes or option):
         condition = f"With {option}" if option else "Without a terminal, or with --yes"
-        raise UsageError(f"{condition}, the command needs the ID of a call. To find it, run: acp proposal inbox")
+        raise UsageError(f"{condition}, the command needs the ID of a call. To find it, run: acp proposal list --open")
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class _Review:
 
     def inbox(self) -> CommandResult:
         """Ask about each call and grant that waits for the user. Calls come first, because they offer their grants."""
-        waiting = status.waiting_for("", self.client.list_proposals("open"))
+        waiting = status.open_by_urgency(self.client.list_proposals("open"))
         documents = []
         mine = sorted(filter(self._is_waiting, waiting), key=lambda item: item.grant is not None)
         for listed in mine:
@@ -150,7 +150,7 @@ class _Review:
             note("")
         messages = ["You have reached the end of the inbox." if mine else "No tool calls are waiting for you."]
         if others := sum(not item.tool for item in waiting):
-            messages.append(f"To see {pluralize(others, 'other open proposal')}, run: acp proposal inbox")
+            messages.append(f"To see {pluralize(others, 'other open proposal')}, run: acp proposal list --open")
         return CommandResult(documents, messages=messages)
 
     def _is_waiting(self, proposal: ProposalInfo) -> bool:

@@ -1,8 +1,9 @@
-"""The `acp proposal` commands `list`, `inbox`, `close` and `certificate`."""
+"""The `acp proposal` commands `list`, `close` and `certificate`."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import Annotated, Literal
 
 import typer
@@ -20,68 +21,21 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, print_verbatim, table
 from replication.client import Client
-from replication.ui.text.status import MAX_LISTED_PROPOSALS, waiting_for
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
 from replication.verify.certificate import DecisionCertificate
-
-
-def inbox(
-    client: Client,
-    ctx: typer.Context,
-    show_all: Annotated[
-        bool,
-        typer.Option(
-            "--all", help=f"Show all proposals instead of the {MAX_LISTED_PROPOSALS} most urgent. Implied by --json."
-        ),
-    ] = False,
-) -> CommandResult:
-    """List the open proposals that need your vote.
-
-    Proposed holds come first and tool calls come last, each ordered by deadline. Select your voter with --node or
-    --node-dir. Without either option, the command lists all open proposals. Running `acp` without arguments also shows
-    the inbox if a cluster is configured.
-
-    Examples:
-        acp proposal inbox --node node-1
-    """
-    open_proposals = list(client.list_proposals("open"))
-    own_id = client.config.endpoints[0].voter_id if len(client.config.endpoints) == 1 else ""
-    waiting = waiting_for(own_id, open_proposals)
-    if not waiting:
-        return CommandResult(
-            [],
-            messages=(
-                f"No proposals are waiting for {own_id or 'a vote'}. See 'acp proposal list', 'acp status' or "
-                "'acp --help'."
-            ),
-        )
-    first = waiting[0].id
-    flags = connection_flags(ctx)
-    command = f"acp approve {first}{flags}" if waiting[0].tool else f"acp vote {first} approve{flags}"
-    node_flag = "" if own_id or waiting[0].tool else " --node ID"
-    shown = waiting if show_all else waiting[:MAX_LISTED_PROPOSALS]
-    shown = [
-        client.get_proposal(proposal.id) if proposal.action == "permit" else proposal for proposal in shown
-    ]  # lists omit the arguments
-    epochs = client.epochs_for(*shown)
-    hints = ["", f"View:  acp show {first}{flags}", f"Vote:  {command}{node_flag}"]
-    hints.append(f"As an approver:  {command} --device KEY_FILE")
-    if len(shown) < len(waiting):
-        hints.append(f"{len(waiting) - len(shown)} more not shown:  acp proposal inbox --all{flags}")
-    return CommandResult(
-        [_list_item(item) for item in waiting],
-        table("", ("proposal", "time left", "summary"), (views.inbox_row(item, epochs) for item in shown)),
-        messages=hints,
-    )
 
 
 def list_proposals(
     client: Client,
-    only_open: Annotated[bool, typer.Option("--open", help="Show only open proposals.")] = False,
+    ctx: typer.Context,
+    only_open: Annotated[bool, typer.Option("--open", help="Show only open proposals, most urgent first.")] = False,
     unconfirmed: Annotated[bool, "Show only approved proposals that have not been executed."] = False,
 ) -> CommandResult:
     """List proposals from oldest to newest.
 
-    Pending tool calls come last, after any proposed holds.
+    Pending tool calls come last, after any proposed holds. With --open, the table shows the missing votes. If --node or
+    --node-dir selects your voter, the proposals that need its vote come first. Running `acp` without arguments also
+    lists the open proposals if a cluster is configured.
 
     Examples:
         acp proposal list
@@ -89,9 +43,40 @@ def list_proposals(
     """
     status = "open" if only_open else ""
     listed = client.list_proposals(status, unconfirmed=unconfirmed)
+    if only_open:
+        return _list_open(client, listed, connection_flags(ctx))
     proposals = sorted(listed, key=lambda proposal: proposal.action == "permit" and not proposal.decided)
     columns = ("proposal", "action", "target", "result", "votes", "time")
     return CommandResult([_list_item(item) for item in proposals], table("", columns, map(views.list_row, proposals)))
+
+
+def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str) -> CommandResult:
+    """Return the most urgent open proposals, with the commands that vote on the first one."""
+    own_id = client.config.endpoints[0].voter_id if len(client.config.endpoints) == 1 else ""
+    proposals = sorted(listed, key=lambda item: (item.vote_of(own_id) is not None, urgency(item)))
+    if not proposals:
+        return CommandResult([], messages="No proposals are open. See 'acp status' or 'acp --help'.")
+    # Lists omit the arguments of tool calls.
+    shown = [
+        client.get_proposal(item.id) if item.action == "permit" else item for item in proposals[:MAX_LISTED_PROPOSALS]
+    ]
+    epochs = client.epochs_for(*shown)
+    first = proposals[0]
+    command = f"acp approve {first.id}{flags}" if first.tool else f"acp vote {first.id} approve{flags}"
+    node_flag = "" if own_id or first.tool else " --node ID"
+    hints = ["", f"View:  acp show {first.id}{flags}"]
+    if first.vote_of(own_id) is None:
+        hints.append(f"Vote:  {command}{node_flag}")
+    hints.append(f"As an approver:  {command} --device KEY_FILE")
+    if voted := [item.id for item in shown if item.vote_of(own_id) is not None]:
+        hints.append(f"{own_id} has already voted on {', '.join(voted)}.")
+    if len(shown) < len(proposals):
+        hints.append(f"{len(proposals) - len(shown)} more not shown:  acp proposal list{flags}")
+    return CommandResult(
+        [_list_item(item) for item in proposals],
+        table("", ("proposal", "time left", "summary"), (views.inbox_row(item, epochs) for item in shown)),
+        messages=hints,
+    )
 
 
 def _list_item(proposal: ProposalInfo) -> dict[str, object]:

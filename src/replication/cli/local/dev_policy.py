@@ -26,7 +26,7 @@ from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import proposal_findings, render_findings
-from replication.ui.text.status import describe_shadow_mode, waiting_for
+from replication.ui.text.status import describe_shadow_mode, open_by_urgency
 
 PENDING_POLL_SECONDS: Final = 1.0
 
@@ -91,7 +91,7 @@ async def print_pending_calls(directory: Path) -> None:
         while True:
             await asyncio.sleep(PENDING_POLL_SECONDS)
             with suppress(ReplicationError):  # The user may have stopped nodes to try out a fault.
-                waiting = waiting_for("", [item async for item in client.list_proposals("open")])
+                waiting = open_by_urgency([item async for item in client.list_proposals("open")])
                 printed &= {item.id for item in waiting}
                 for item in waiting:
                     if item.action == PERMIT and item.id not in printed:

@@ -55,7 +55,7 @@ WATCH_SECONDS = 0.5
 _COMMANDS_TO_TRY = (
     "  acp permits                           # lists the decisions on your agents' tool calls",
     """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'""",
-    "  acp proposal inbox                    # lists the ID of each open proposal",
+    "  acp proposal list --open              # lists the ID of each open proposal",
     "  acp show ID                           # read a proposal before you vote on it",
     "  acp vote ID approve --node node-1     # repeat for other nodes until it is decided",
     "  acp console --node node-1             # or vote in the browser",

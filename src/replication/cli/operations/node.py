@@ -20,7 +20,7 @@ from replication.admin.hosts import backups
 from replication.admin.hosts.backup_schedule import BackupSeries
 from replication.admin.hosts.health import check_health
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions, reject_options
+from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
@@ -75,27 +75,6 @@ def health(
     document = {"node_dir": node_dir, "service": service, "status": status}
     code = ExitCode.OK if status == "SERVING" else ExitCode.UNAVAILABLE
     return CommandResult(document, messages=f"{node_dir}: {service}: {status}", code=code)
-
-
-def log_level(
-    options: ConnectionOptions,
-    level: Annotated[Literal["debug", "info", "warning", "error"], typer.Argument(help="New log level.")],
-) -> CommandResult:
-    """Change the log level of a running node.
-
-    Select the node with --node-dir on its host, or with --node and the admin role. The change lasts until the node
-    restarts and does not modify config.toml.
-
-    Examples:
-        acp node log-level debug --node node-1
-    """
-    if options.node is None and options.node_dir is None:
-        raise CallerError("No node was specified. Use --node ID or --node-dir DIR to select the node.")
-    with options.open() as client:
-        node = client.config.single().voter_id
-        previous = client.set_log_level(level, node=node)
-    message = f"Changed the log level of {node} from {previous} to {level} until the node restarts."
-    return CommandResult({"node": node, "level": level, "previous": previous}, messages=message)
 
 
 def backup(

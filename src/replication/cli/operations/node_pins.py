@@ -1,4 +1,4 @@
-"""The commands that pin, unpin and list the client keys that may cast a node's vote."""
+"""The commands that pin and unpin the client keys that may cast a node's vote."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Annotated
 import typer
 
 from replication.admin.enrollment import pins
-from replication.cli.common.output import CommandResult, table
+from replication.cli.common.output import CommandResult
 from replication.cli.operations.node import NodeDirOption
-from replication.node.setup.directory import check_access
 
 NameArgument = Annotated[str, typer.Argument(help="Name that the audit log records for the client's votes.")]
 
@@ -23,6 +22,8 @@ def pin(
 
     The client can then also close the node's proposals and reload its policy. The pin applies immediately. Get the TLS
     certificate or the digest from the client itself, because the CA can issue a certificate for any name.
+
+    The table [pinned_keys] in the node's config.toml lists the pins.
 
     Examples:
         acp node pin alice alice/clients/operator.crt --node-dir cluster/node-1
@@ -44,17 +45,3 @@ def unpin(name: NameArgument, node_dir: NodeDirOption) -> CommandResult:
     config = pins.unpin(node_dir, name)
     message = f"Unpinned the key of {name}. It can no longer cast the vote of {config.id}."
     return CommandResult({"node": config.id, "name": name}, messages=message)
-
-
-def list_pins(node_dir: NodeDirOption) -> CommandResult:
-    """List the client keys that may cast this node's vote.
-
-    Examples:
-        acp node pins --node-dir cluster/node-1
-    """
-    config = check_access(node_dir).config
-    rows = sorted(config.pinned_keys.items())
-    if not rows:
-        return CommandResult([], messages=f"{config.id} pins no key, so it accepts votes only on its local socket.")
-    document = [{"name": name, "key_digest": digest} for name, digest in rows]
-    return CommandResult(document, table(f"Pinned keys of {config.id}", ("name", "key digest"), rows))

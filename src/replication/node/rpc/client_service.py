@@ -22,7 +22,6 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
 from replication._util.codec import MalformedError, decode, digest_of, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
-from replication._util.logs import log_level, set_log_level
 from replication._util.times import host_time_ns
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
@@ -617,13 +616,6 @@ class ClientService:
     async def list_approvers(self, _request: messages.ListApproversRequest, _caller: Caller) -> messages.Approvers:
         """Return the enrolled approvers and their devices."""
         return await self._driver.read(lambda store: responses.approvers(store.state))
-
-    async def set_log_level(self, request: messages.SetLogLevelRequest, caller: Caller) -> messages.LogLevelChange:
-        """Set the log level until the node restarts. The change and its caller are always logged."""
-        previous = log_level()
-        set_log_level(request.level.value)
-        _log.error("log level set to %s (was %s) by %s", request.level.value, previous, caller.identity.name)
-        return messages.LogLevelChange(self._voter, messages.LogLevel(previous))
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 

@@ -25,6 +25,7 @@ from msgspec import structs
 
 from replication._util.files import require_protected
 from replication._util.limits import truncate_text
+from replication._util.logs import set_log_level
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
@@ -51,7 +52,8 @@ MOUNT_POLL_SECONDS: Final = 1.0
 MAX_CHANGED_FILES: Final = 8
 """The number of edited files that the node names."""
 
-_RELOADED_KEYS: Final = ("policy", "quarantine")
+_RELOADED_KEYS: Final = ("policy.", "log.level")
+"""The prefixes of the keys that a reload applies."""
 _IMMEDIATE_KEYS: Final = ("pinned_keys", "settings_file")
 """The keys whose edits need neither a reload nor a restart."""
 
@@ -180,6 +182,8 @@ class PolicyReloader:
                 problem = self._policy.in_terms_of_source(str(error))
                 self._on_failure(problem)
                 raise PolicyError(problem) from error
+            if config.log.level != self._config.log.level:
+                set_log_level(config.log.level)
             await self._switch(config, policy)
             self._compare_files()
             info = self.info
@@ -192,7 +196,8 @@ class PolicyReloader:
         """Return the configuration in force, with the reloadable tables from the files."""
         edited = read_config(self._files.config)
         require_protected(self._files.path, self._files.config, *input_files(self._files.path, edited))
-        return replace(self._config, policy=edited.policy, settings_file=edited.settings_file)
+        log = replace(self._config.log, level=edited.log.level)
+        return replace(self._config, policy=edited.policy, log=log, settings_file=edited.settings_file)
 
     def _policy_table_file(self, config: NodeConfig) -> Path:
         return self._files.path / (config.settings_file or self._files.config.name)
@@ -277,7 +282,7 @@ class PolicyReloader:
             keys = [key for key in _changed_keys(self._config, edited) if key not in _IMMEDIATE_KEYS]
         except ConfigError:
             keys = list(_RELOADED_KEYS)
-        self._restart_keys = tuple(key for key in keys if key.partition(".")[0] not in _RELOADED_KEYS)
+        self._restart_keys = tuple(key for key in keys if not key.startswith(_RELOADED_KEYS))
         if len(keys) > len(self._restart_keys):
             files.insert(0, self._policy_table_file(self._config))
         self._changed_files = tuple(dict.fromkeys(file.name for file in files))[:MAX_CHANGED_FILES]

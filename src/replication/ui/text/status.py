@@ -56,10 +56,9 @@ def urgency(proposal: ProposalInfo) -> tuple[int, int, str]:
     return priority(proposal.action), proposal.ends_ms, proposal.id
 
 
-def waiting_for(voter: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
-    """Return the open proposals on which a voter has not voted, most urgent first."""
-    waiting = [item for item in proposals if not item.decided and item.vote_of(voter) is None]
-    return sorted(waiting, key=urgency)
+def open_by_urgency(proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
+    """Return the open proposals, most urgent first."""
+    return sorted((item for item in proposals if not item.decided), key=urgency)
 
 
 def find_vote(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
