@@ -96,12 +96,12 @@ def test_invalid_request_returns_status_reason_and_field(channel: grpc.Channel) 
     deep = '{"a":' * 60 + "1" + "}" * 60
     long = json.dumps({"a": "x" * 65_536})
     cases: tuple[tuple[str, dict[str, Any], str, str, list[str]], ...] = (
-        ("Propose", {"action": "Terminate"}, "INVALID_ARGUMENT", "INVALID_ACTION", ["action"]),
-        ("Propose", {"target": ""}, "INVALID_ARGUMENT", "INVALID_TARGET", ["target"]),
-        ("Propose", {"target": "crew-7/*"}, "INVALID_ARGUMENT", "INVALID_TARGET", ["target"]),
+        ("Propose", {"action": "Terminate"}, "INVALID_ARGUMENT", "INVALID_ARGUMENT", ["action"]),
+        ("Propose", {"target": ""}, "INVALID_ARGUMENT", "INVALID_ARGUMENT", ["target"]),
+        ("Propose", {"target": "crew-7/*"}, "INVALID_ARGUMENT", "INVALID_ARGUMENT", ["target"]),
         ("Propose", {"evidence_json": "[1]"}, "INVALID_ARGUMENT", "INVALID_EVIDENCE", ["evidence_json"]),
         ("Propose", {"evidence_json": deep}, "INVALID_ARGUMENT", "INVALID_EVIDENCE", ["evidence_json"]),
-        ("Propose", {"evidence_json": long}, "INVALID_ARGUMENT", "EVIDENCE_TOO_LARGE", ["evidence_json"]),
+        ("Propose", {"evidence_json": long}, "INVALID_ARGUMENT", "INVALID_EVIDENCE", ["evidence_json"]),
         ("Propose", {"action": "terminate-"}, "INVALID_ARGUMENT", "UNKNOWN_ACTION", []),
         *(
             (method, {}, "NOT_FOUND", "UNKNOWN_PROPOSAL", [])

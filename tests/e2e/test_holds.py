@@ -161,7 +161,8 @@ def test_propose_rejects_invalid_seen_argument(cluster: Cluster) -> None:
             client.propose("quarantine", "agent-7", seen=1)
         with pytest.raises(RemoteError) as too_high:
             client.propose("release", "agent-7", seen=9_999, node="node-1")
-    assert (misplaced.value.reason, too_high.value.reason) == ("INVALID_SEEN", "SEEN_TOO_HIGH")
+    assert (misplaced.value.reason, too_high.value.reason) == ("INVALID_ARGUMENT", "SEEN_TOO_HIGH")
+    assert list(dict(misplaced.value.fields)) == ["seen"]
 
 
 def test_pending_release_shows_which_holds_it_would_end(manual_cluster: Cluster) -> None:

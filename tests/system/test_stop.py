@@ -57,7 +57,7 @@ def test_request_to_stop_needs_a_fresh_signature_of_an_enrolled_device(cluster: 
                 return error.reason
 
         assert submit(request, Phone(anna.cluster, "anna", label="forged")) == "UNKNOWN_DEVICE"
-        assert submit(replace(request, agent="a//b")) == "INVALID_TARGET"
+        assert submit(replace(request, agent="a//b")) == "INVALID_ARGUMENT"
         for expires_ms in (now_ms - 1000, 2 * now_ms):
             assert submit(replace(request, expires_ms=expires_ms)) == "INVALID_STATEMENT"
         [stop_id] = {submit(request, node=node) for node in cluster.ids}

@@ -22,7 +22,7 @@ ABANDONED_SECONDS: Final = 60
 _NAME: Final = re.compile(r"acp-agent-([0-9]+)-[0-9a-f]+")
 
 
-class CgroupUnavailableError(OperatorError, reason="CGROUP_UNAVAILABLE"):
+class CgroupUnavailableError(OperatorError):
     """The supervisor cannot create a cgroup for the agent, and `--require-cgroup` was given.
 
     The supervisor needs Linux 5.14 or later, a mounted cgroup2 file system, and write access to its own cgroup. Run it

@@ -154,7 +154,7 @@ _DISK_ERROR_CODES: Final = {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.S
                         sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY}  # fmt: skip
 
 
-class StoreError(StorageError, reason="STORE_FAILED"):
+class StoreError(StorageError):
     """The node's database cannot be created, read or written.
 
     The disk has failed, the permissions are wrong, or the file system does not support a write-ahead log.

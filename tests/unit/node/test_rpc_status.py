@@ -107,7 +107,7 @@ def test_every_rpc_error_code_documents_its_cause_and_fix() -> None:
 
 @pytest.mark.parametrize(
     ("field", "code"),
-    [("target", "INVALID_TARGET"), ("evidence_json", "INVALID_EVIDENCE"), ("page_size", "INVALID_ARGUMENT")],
+    [("statement", "INVALID_STATEMENT"), ("evidence_json", "INVALID_EVIDENCE"), ("page_size", "INVALID_ARGUMENT")],
 )
 def test_invalid_request_field_maps_to_a_declared_error_code(field: str, code: str) -> None:
     assert reason_for_field(field) is RpcReason(code)

@@ -23,7 +23,7 @@ The range is below Linux's ephemeral ports, so an outgoing connection cannot tak
 """
 
 
-class ClusterPlanError(CallerError, reason="INVALID_CLUSTER_OPTIONS"):
+class ClusterPlanError(CallerError):
     """The requested node count, hosts, ports or policies are invalid, so no cluster was created.
 
     Correct the option that the message names and run the command again.

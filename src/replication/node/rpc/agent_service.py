@@ -19,7 +19,7 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.ledger.state import HoldSummary, State
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
-from replication.node.rpc.status import RpcReason, field_error
+from replication.node.rpc.status import field_error
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NoQuorumError, host_time_ms
 from replication.node.runtime.quotas import READ_BATCH_SIZE
@@ -58,7 +58,7 @@ class AgentService:
         """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
         if not is_family(request.name):
             problem = f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}"
-            raise field_error("name", problem, RpcReason.INVALID_TARGET)
+            raise field_error("name", problem)
         self._require_current()
         calls = await self._driver.read(lambda store: _pending_calls(store.state, request.name))
         held = await self._describe(lineage(request.name), None)
@@ -104,7 +104,7 @@ def _page_size(requested: int) -> int:
 
 def _require_one_selection(names: Sequence[str], other_selection: object) -> None:
     if names and other_selection:
-        raise field_error("names", "cannot be combined with other fields", RpcReason.INVALID_TARGET)
+        raise field_error("names", "cannot be combined with other fields")
 
 
 def _held_names(store: Store, request: messages.ListHeldAgentsRequest, limit: int) -> Sequence[str]:

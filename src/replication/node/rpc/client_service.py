@@ -146,19 +146,17 @@ class ClientService:
             problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
             raise field_error("request_id", problem)
         if request.action == PERMIT:
-            raise field_error(
-                "action", "cannot be permit. Request permits with PermitClient instead.", RpcReason.INVALID_ACTION
-            )
+            raise field_error("action", "cannot be permit. Request permits with PermitClient instead.")
         if request.action == GRANT:
             problem = "cannot be grant. Use `acp approve --until` or Client.propose_grant instead."
-            raise field_error("action", problem, RpcReason.INVALID_ACTION)
+            raise field_error("action", problem)
         if request.action in STATUS_ACTIONS and not is_family(request.target):
             problem = f"must be the name of the agent to {request.action}, or {EVERY_TARGET} for all agents"
             if request.target:
                 problem += f". A name also covers its sub-agents, and must have {AGENT_FORM}"
-            raise field_error("target", problem, RpcReason.INVALID_TARGET)
+            raise field_error("target", problem)
         if error := restriction_error(request.action, request.restriction):
-            raise field_error("restriction", f"is invalid: {error}", RpcReason.INVALID_RESTRICTION)
+            raise field_error("restriction", f"is invalid: {error}")
         seen = _seen(self._core.application.state, request)
         rules = self._epoch.rules
         evidence, disclosure = split_evidence(request.action, _evidence(request), request.salt or secrets.token_hex(16))
@@ -295,9 +293,9 @@ class ClientService:
         try:
             signed = decode(request.receipt, Signed[Receipt])
         except MalformedError as error:
-            raise field_error("receipt", f"must be a signed receipt: {error}", RpcReason.INVALID_RECEIPT) from error
+            raise field_error("receipt", f"must be a signed receipt: {error}") from error
         if not isinstance(signed.record, Receipt):
-            raise field_error("receipt", "must be a signed receipt", RpcReason.INVALID_RECEIPT)
+            raise field_error("receipt", "must be a signed receipt")
         outcome = await self._order(lambda ticket, now: self._core.submit_receipt(ticket, signed, now))
         return await self._proposal(outcome.proposal_id)
 
@@ -369,7 +367,7 @@ class ClientService:
         """Propose a grant, or return the proposal of an identical grant that is open or in force."""
         grant = request.grant
         if not is_agent(grant.agent):
-            raise field_error("grant.agent", f"must have {AGENT_FORM}", RpcReason.INVALID_TARGET)
+            raise field_error("grant.agent", f"must have {AGENT_FORM}")
         if not value_in(grant.evidence):
             raise field_error("grant.value", f"must be {VALUE_FORM}", RpcReason.INVALID_EVIDENCE)
         if existing := await self._driver.read(lambda store: _identical_grant(store, grant)):
@@ -457,9 +455,7 @@ class ClientService:
             NoQuorumError: This node may be out of date.
         """
         if not is_family(request.target):
-            raise field_error(
-                "target", f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}", RpcReason.INVALID_TARGET
-            )
+            raise field_error("target", f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}")
         # The client builds a release from this response, and may submit it to another node.
         if problem := not_ready_reason(self._status()):
             raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
@@ -714,11 +710,9 @@ def _seen(state: State, request: messages.ProposeRequest) -> int:
     """
     given = [value for value in (request.seen, request.default_seen) if value is not None]
     if given and request.action != RELEASE:
-        raise field_error(
-            "seen", f"applies only to a release, and the action is {request.action}", RpcReason.INVALID_SEEN
-        )
+        raise field_error("seen", f"applies only to a release, and the action is {request.action}")
     if len(given) > 1:
-        raise field_error("default_seen", "cannot be combined with seen", RpcReason.INVALID_SEEN)
+        raise field_error("default_seen", "cannot be combined with seen")
     if given or request.action != RELEASE:
         return max(given, default=0)
     return max((parse_proposal_id(hold.proposal_id) for hold in state.holds_on(request.target)), default=0)
@@ -769,7 +763,7 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
             f"is {len(evidence)} bytes, which exceeds the limit of {MAX_EVIDENCE_BYTES} bytes. Include only the "
             "data that the voters need."
         )
-        raise field_error("evidence_json", problem, RpcReason.EVIDENCE_TOO_LARGE)
+        raise field_error("evidence_json", problem, RpcReason.INVALID_EVIDENCE)
     return evidence
 
 

@@ -231,14 +231,14 @@ class PeerService:
         """Reject a stream whose Hello shows a mistake in the configuration. This does not check the signature."""
         if sender == self._keys.voter:
             raise RequestRejectedError(
-                RpcReason.SELF_CONNECTION,
+                RpcReason.WRONG_VOTER,
                 f"{sender} has connected to itself. Check the voters' addresses and [peers] in config.toml.",
             )
         try:
             hello = decode(raw, Hello)
         except MalformedError:
             raise RequestRejectedError(
-                RpcReason.HELLO_MISSING, f"A peer stream must have a Hello message in its metadata {HELLO_KEY}"
+                RpcReason.MALFORMED_MESSAGE, f"A peer stream must have a Hello message in its metadata {HELLO_KEY}"
             ) from None
         if abs(hello.version - PROTOCOL_VERSION) > 1:  # Adjacent releases both support the cluster's active version.
             raise RequestRejectedError(

@@ -51,52 +51,16 @@ class RpcReason(StrEnum):
     Correct the field that the message names.
     """
 
-    INVALID_ACTION = "INVALID_ACTION"
-    """The proposal's action is malformed, or is `permit`, which clients cannot propose.
-
-    Use an action from the voting rules. Request permits through `PermitClient`.
-    """
-
-    INVALID_TARGET = "INVALID_TARGET"
-    """The proposal's target is malformed, or the action requires a target and none was given.
-
-    Specify an agent name, or `*` for all agents.
-    """
-
     INVALID_EVIDENCE = "INVALID_EVIDENCE"
-    """The evidence is not a valid JSON object.
+    """The evidence is not a valid JSON object, or exceeds the size limit.
 
-    Remove duplicate keys, non-finite numbers and excessive nesting.
-    """
-
-    INVALID_SEEN = "INVALID_SEEN"
-    """The `seen` field is malformed, is set on an action other than `release`, or is combined with `default_seen`.
-
-    Use `seen` only on a release, set it to a proposal number, and do not combine it with `default_seen`.
-    """
-
-    INVALID_RESTRICTION = "INVALID_RESTRICTION"
-    """A `restrict` proposal has no tool patterns or a malformed pattern, or another action has a restriction.
-
-    List 1 to 32 patterns under `deny` and `review`. The only special character in a pattern is `*`.
-    """
-
-    INVALID_RECEIPT = "INVALID_RECEIPT"
-    """The `receipt` field does not contain a signed receipt.
-
-    Submit the receipt exactly as the executor signed it.
+    Remove duplicate keys, non-finite numbers and excessive nesting. Include only the data that the voters need.
     """
 
     INVALID_STATEMENT = "INVALID_STATEMENT"
     """The statement from an approver's device is malformed, out of date, wrongly signed, or for another cluster.
 
     Sign the statement again with a device that is enrolled in this cluster.
-    """
-
-    EVIDENCE_TOO_LARGE = "EVIDENCE_TOO_LARGE"
-    """The evidence exceeds the size limit.
-
-    Include only the data that the voters need for their decision.
     """
 
     REQUEST_TOO_LARGE = "REQUEST_TOO_LARGE"
@@ -112,9 +76,9 @@ class RpcReason(StrEnum):
     """
 
     MALFORMED_MESSAGE = "MALFORMED_MESSAGE"
-    """The request is missing or is not the protobuf message that the method expects.
+    """The request is missing or is not the message that the method expects, or a peer sent no valid Hello message.
 
-    Generate the client from the protobuf definitions of the node's release.
+    Generate the client from the protobuf definitions of the node's release, or check the peer's release.
     """
 
     DEADLINE_REQUIRED = "DEADLINE_REQUIRED"
@@ -191,18 +155,6 @@ class RpcReason(StrEnum):
     Wait for pending responses and retry.
     """
 
-    HELLO_MISSING = "HELLO_MISSING"
-    """A peer opened a stream without a well-formed Hello message.
-
-    Check that the peer runs a compatible release.
-    """
-
-    SELF_CONNECTION = "SELF_CONNECTION"
-    """A node connected to itself.
-
-    Check the voters' addresses, and the `[peers]` table in config.toml.
-    """
-
     WRONG_CLUSTER = "WRONG_CLUSTER"
     """A peer belongs to a different cluster.
 
@@ -216,9 +168,9 @@ class RpcReason(StrEnum):
     """
 
     WRONG_VOTER = "WRONG_VOTER"
-    """The voter ID in a peer's Hello message differs from the name in its TLS certificate.
+    """A node connected to itself, or a peer's voter ID differs from the name in its TLS certificate.
 
-    Check `id` in the peer's config.toml, and the TLS certificate that the peer uses.
+    Check the voters' addresses, `id` and `[peers]` in config.toml, and the TLS certificate that the peer uses.
     """
 
 

@@ -70,7 +70,7 @@ FETCH_BLOCKS_PATH: Final = "/replication.v1.PeerService/FetchBlocks"
 _log = logging.getLogger(__name__)
 
 
-class PeerUnreachableError(PeerError, reason="PEER_UNREACHABLE"):
+class PeerUnreachableError(PeerError):
     """A peer did not respond to a request for blocks.
 
     The node retries with other peers automatically. If the error persists, check that the peer is running and
