@@ -50,18 +50,13 @@ def test_metrics_and_health_checks_track_decisions_failover_and_quorum_loss(make
     ports = {node: metrics_port(cluster, node) for node in cluster.ids}
     cluster.start()
     with cluster.client() as client:
-        proposal = cluster.decide()
+        cluster.decide()
         cluster.settle()
-        voted = {vote.voter_id for vote in client.get_proposal(proposal.id).votes}
-        for node, port in ports.items():
+        for port in ports.values():
             assert metric(port, 'acp_decisions_total{decision="approved"}') == 1
             assert metric(port, "acp_decision_duration_seconds_count") == 1
             assert metric(port, 'acp_decision_duration_seconds_bucket{le="+Inf"}') == 1
             assert metric(port, 'acp_write_duration_seconds_bucket{le="+Inf"}') >= metric(port, "acp_block_height") >= 1
-            # A node that receives a proposal together with its decision does not vote.
-            cast = metric(port, 'acp_votes_cast_total{value="approve"}', 0)
-            # An early vote that misses its block is followed by an ordinary vote.
-            assert cast in (1, 2) or (cast == 0 and node not in voted)
             assert 3 <= metric(port, 'acp_votes_recorded_total{value="approve"}') <= 4
             until(lambda: metric(port, 'acp_rpcs_in_flight{method="PeerService.Exchange"}') == 3)  # noqa: B023
         assert 'acp_voter_queue_messages{voter="node-2"}' in get(ports["node-1"], "/metrics")[1]
@@ -106,11 +101,10 @@ def test_metrics_and_doctor_report_uncommitted_vote(make_cluster: MakeCluster) -
 
     with cluster.client() as client:
         proposal = client.propose("quarantine", "agent-7", node="node-1")
-        assert metric(port, "acp_unrecorded_votes") == 0
+        assert metric(port, "acp_unrecorded_vote_age_seconds") == 0
         cluster.kill("node-3", "node-4")
         with pytest.raises(ReplicationError):
             client.vote(proposal.id, "approve", node="node-1")
-    assert metric(port, "acp_unrecorded_votes") == 1
     until(lambda: metric(port, "acp_unrecorded_vote_age_seconds") > STALLED_VOTE_MS / 1000)
     assert metric(port, "acp_node_status_list_age_seconds") > metric(port, "acp_node_status_list_max_age_seconds") == 8
     reported = findings()
@@ -118,5 +112,5 @@ def test_metrics_and_doctor_report_uncommitted_vote(make_cluster: MakeCluster) -
     assert "blocking all agents: the status list is" in reported
 
     cluster.start_node("node-3")
-    until(lambda: metric(port, "acp_unrecorded_votes") == metric(port, "acp_unrecorded_vote_age_seconds") == 0)
+    until(lambda: metric(port, "acp_unrecorded_vote_age_seconds") == 0)
     until(lambda: not re.search("audit log|status list", findings()))

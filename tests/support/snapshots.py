@@ -19,8 +19,7 @@ NAMES = ("node-1", "node-2", "node-3", "node-4")
 
 def counters() -> Totals:
     """Return counters with two disk writes of 2 and 40 ms, and one decision that took 30 s."""
-    totals = Totals(equivocations=1, fsyncs=9)
-    totals.cast["approve"] = 3
+    totals = Totals()
     totals.recorded["reject"] = 3
     totals.write_duration.observe(0.002)
     totals.write_duration.observe(0.04)
@@ -54,7 +53,6 @@ def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
         faulty=frozenset({"node-3"}),
         executors=0,
         counters=counters(),
-        inbox_length=0,
         invalid_messages=Counter({"node-4": 4}),
         certificates={"ca": create_ca("test")[0]},
         queues={"node-2": queue},

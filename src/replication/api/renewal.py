@@ -21,7 +21,6 @@ import re
 import ssl
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
@@ -120,14 +119,12 @@ class Renewer:
 
     Attributes:
         error: The reason why the latest attempt failed, or an empty string if the certificate is not due.
-        attempts: The number of attempts of this process, by result: "success" or "failure".
     """
 
     def __init__(self, directory: Path, identity: Identity, revoked: Callable[[], frozenset[str]] = frozenset) -> None:
         self.directory = directory.absolute()
         self.paths = credential_paths(self.directory, identity.role)
         self.error = ""
-        self.attempts = Counter({"success": 0, "failure": 0})
         self._identity = identity
         self._revoked = revoked
         self._lock = threading.Lock()
@@ -257,7 +254,6 @@ class Renewer:
         if signing_key is not None:
             write_private(paths.next_key, key)
         install_certificate(paths, certificate)
-        self.attempts["success"] += 1
         _log.info("renewed %s, valid until %s", paths.certificate, pki.expiry(certificate).isoformat())
         return certificate
 
@@ -287,7 +283,6 @@ class Renewer:
         limit = min(max(left / 10, MIN_RETRY_LIMIT_SECONDS), MAX_RETRY_SECONDS) if left > 0 else EXPIRED_RETRY_SECONDS
         self._retry_at = now + min(2.0 ** min(self._failures, 16), limit) * random.uniform(0.5, 1)  # noqa: S311
         self._failures += 1
-        self.attempts["failure"] += 1
         if error != self.error or now >= self._warn_at:
             self._warn_at = now + WARN_EVERY_SECONDS
             state = f"expires in {describe_seconds(left)}" if left > 0 else "is expired or unusable"

@@ -94,7 +94,6 @@ def apply_entry(state: State, entry: Entry) -> None:
         _apply_tally(state, entry, data)
     elif isinstance(data, Equivocation):
         state.faulty[data.accused] = entry.sequence
-        state.block.effects.accused.append(data.accused)
         # §17.4: the vote becomes an abstention. Otherwise, the coordinator could choose which of two conflicting votes
         # counts by ordering them.
         for digest in [digest for digest, item in state.open.items() if data.accused in item.votes]:

@@ -278,8 +278,6 @@ class Effects:
     """The targets of the quarantines and terminations that the block approved."""
     executed: list[str] = field(default_factory=list)
     """The digests of the proposals whose status changed to "executed"."""
-    accused: list[str] = field(default_factory=list)
-    """The IDs of the voters that the block proved faulty."""
     views: list[int] = field(default_factory=list)
     """The numbers of the views whose coordinator the block recorded in the audit log."""
 

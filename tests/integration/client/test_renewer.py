@@ -137,7 +137,7 @@ def test_renewer_with_hostile_response_keeps_the_certificate(make_host: MakeHost
     renewer = host.poll()
     assert renewer.error
     assert not host.is_renewed
-    assert renewer.attempts == {"success": 0, "failure": 1}
+    assert renewer._failures == 1
 
 
 def test_renewer_with_revoked_intermediate_renews_only_under_another(make_host: MakeHost) -> None:
@@ -188,7 +188,7 @@ def test_renewer_with_unreachable_issuer_waits_before_it_retries(
     monkeypatch.setattr("time.monotonic", lambda: renewer._retry_at - 0.1)
     renewer.poll()
     monkeypatch.undo()
-    assert renewer.attempts["failure"] == 1
+    assert renewer._failures == 1
     assert "127.0.0.1:1 cannot be reached" in renewer.error
     with pytest.raises(RenewalError):
         renewer.renew_now()

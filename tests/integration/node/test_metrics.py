@@ -50,14 +50,11 @@ def test_node_metrics_report_the_values_of_the_snapshot() -> None:
     assert value(state, "acp_executions_pending") == 1
     assert value(state, "acp_proposals_awaiting_vote") == 2
     assert value(state, "acp_vote_midpoint_timestamp_seconds") == 75
-    assert value(state, "acp_vote_deadline_timestamp_seconds") == 120
     assert value(state, "acp_voter_faulty", voter="node-3") == 1
     assert value(state, "acp_voter_last_contact_seconds", voter="node-2") == 0.05
     assert value(state, "acp_voter_invalid_messages_total", voter="node-4") == 4
     assert value(state, "acp_voter_queue_messages", voter="node-2") == 1
-    assert value(state, "acp_votes_cast_total", value="approve") == 3
     assert value(state, "acp_votes_recorded_total", value="abstain") == 0
-    assert value(state, "acp_equivocation_proofs_total") == 1
     assert value(state, "acp_rpcs_total", method="VotingService.Propose", code="OK") == 1
     assert value(state, "acp_rpcs_in_flight", method="VotingService.Watch") == 2
     assert value(state, "acp_write_duration_seconds_bucket", le="0.0025") == 1
@@ -84,7 +81,6 @@ def test_policy_metrics_report_the_active_policy_and_its_problems() -> None:
     policy = PolicyInfo("file", digest="ab12", loaded_ms=5000, pending_change=True, load_error="bad", recent_errors=4)
     state = snapshot(policy=policy)
     assert value(state, "acp_policy_info", kind="file", digest="ab12") == 1
-    assert value(state, "acp_policy_loaded_timestamp_seconds") == 5
     assert value(state, "acp_policy_change_pending") == value(state, "acp_policy_reload_failed") == 1
     assert value(state, "acp_policy_recent_errors") == 4
 

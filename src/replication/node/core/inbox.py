@@ -66,7 +66,6 @@ class Inbox:
         self._queued_bytes: defaultdict[str, int] = defaultdict(int)
         self._paused_until_ms: defaultdict[str, float] = defaultdict(float)
         self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
-        self.length = 0
 
     def is_full(self, sender: str) -> bool:
         """Return whether a sender's queued messages have reached `MAX_BYTES_PER_PEER`."""
@@ -75,7 +74,6 @@ class Inbox:
     def add(self, sender: str, raw: bytes) -> None:
         """Queue a message, even if the sender's queue is full."""
         self._queued_bytes[sender] += max(len(raw), MIN_MESSAGE_BYTES)
-        self.length += 1
         self._waiting.add(lane_of(sender, raw), (sender, raw))
 
     def take(self, now_ms: float) -> tuple[str, bytes] | None:
@@ -87,14 +85,13 @@ class Inbox:
         if item is None:
             return None
         sender, raw = item[1]
-        self.length -= 1
         self._queued_bytes[sender] -= max(len(raw), MIN_MESSAGE_BYTES)
         return sender, raw
 
     def forget(self, sender: str) -> None:
         """Drop a sender's queued messages and reset its rate limit, so that neither carries over to its next key."""
         for lane in (sender, *(sender + name for name in _LANES)):
-            self.length -= len(self._waiting.discard(lane))
+            self._waiting.discard(lane)
             self._paused_until_ms.pop(lane, None)
             self._limiter.reset(lane)
         self._queued_bytes.pop(sender, None)

@@ -37,7 +37,6 @@ from replication._util.listener import Connection, HttpResponse, SingleRequestPr
 from replication._util.version import VERSION
 from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
-from replication.crypto import keys
 from replication.crypto.pki import expiry, lifetime
 from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import Problem
@@ -62,7 +61,6 @@ class Snapshot:
 
     Attributes:
         certificates: The TLS certificates in PEM format, by the value of the `certificate` label.
-        renewals: The number of automatic renewals of the TLS certificate by result.
         queues: The send queue of each peer.
         awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
         permits: The fullest instance of each permit quota.
@@ -78,7 +76,6 @@ class Snapshot:
     faulty: frozenset[str]
     executors: int
     counters: Totals
-    inbox_length: int
     invalid_messages: Counter[str]
     certificates: dict[str, bytes]
     queues: Mapping[str, SendQueue]
@@ -91,7 +88,6 @@ class Snapshot:
     quarantine: QuarantineStats = field(default_factory=QuarantineStats)
     held_agents: Counter[str] = field(default_factory=Counter)
     pending_call_age_ms: int = 0
-    renewals: Counter[str] = field(default_factory=Counter)
     limits: tuple[LimitUsage, ...] = ()
 
     def quota_used(self, quota: str) -> int:
@@ -160,11 +156,6 @@ _SNAPSHOT_METRICS: Final = (
     ),
     # Ordering
     _gauge(
-        "acp_epoch",
-        "The current epoch, which increases with every change of the voter set or the voting rules.",
-        lambda node: node.status.epoch,
-    ),
-    _gauge(
         "acp_view",
         "The current view within the epoch. Each view change selects a new coordinator.",
         lambda node: node.status.view,
@@ -185,11 +176,6 @@ _SNAPSHOT_METRICS: Final = (
         lambda node: not node.status.signing_disabled_reason,
     ),
     _gauge(
-        "acp_coordinator_suspected",
-        "Whether this node suspects that the coordinator has failed (1) or not (0).",
-        lambda node: bool(node.status.suspected),
-    ),
-    _gauge(
         "acp_block_height",
         "The height of the latest block that is committed and durable on this node.",
         lambda node: node.summary.height,
@@ -198,11 +184,6 @@ _SNAPSHOT_METRICS: Final = (
         "acp_pending_commands",
         "The number of commands on this node that are waiting to be committed.",
         lambda node: node.status.pending_commands,
-    ),
-    _gauge(
-        "acp_inbox_messages",
-        "The number of peer messages that are waiting to be processed.",
-        lambda node: node.inbox_length,
     ),
     _gauge("acp_voters", "The number of voters in the current epoch.", lambda node: node.status.n),
     _gauge(
@@ -220,34 +201,13 @@ _SNAPSHOT_METRICS: Final = (
         "The number of blocks committed since the process started.",
         lambda node: node.counters.blocks,
     ),
-    _counter(
-        "acp_peer_messages_received_total",
-        "The number of peer messages processed since the process started.",
-        lambda node: node.counters.messages,
-    ),
-    _counter(
-        "acp_signatures_verified_total",
-        "The number of signatures verified since the process started.",
-        lambda node: keys.verifications.count,
-    ),
     # Storage
-    _gauge(
-        "acp_audit_entries", "The number of entries in this node's audit log.", lambda node: node.summary.audit_entries
-    ),
     _gauge(
         "acp_disk_free_bytes",
         "The free space on the file system that holds the audit log.",
         lambda node: node.disk_free_bytes,
     ),
-    _counter(
-        "acp_fsyncs_total",
-        "The number of database writes that were synced to disk since the process started.",
-        lambda node: node.counters.fsyncs,
-    ),
     # Proposals and votes
-    _counter(
-        "acp_proposals_total", "The number of proposals in the audit log.", lambda node: node.summary.total_proposals
-    ),
     _gauge("acp_proposals_open", "The number of proposals that are open for voting.", lambda node: node.summary.open),
     _counter(
         "acp_decisions_total",
@@ -255,23 +215,12 @@ _SNAPSHOT_METRICS: Final = (
         lambda node: {state: getattr(node.summary, state) for state in FINAL_STATES},
         label="decision",
     ),
-    _counter(
-        "acp_executions_total",
-        "The number of approved proposals that have been executed.",
-        lambda node: node.summary.executed,
-    ),
     _gauge(
         "acp_executions_pending",
         "The number of approved proposals that are waiting to be executed.",
         lambda node: node.summary.unconfirmed,
     ),
     _gauge("acp_executors", "The number of registered executors.", lambda node: node.executors),
-    _counter(
-        "acp_votes_cast_total",
-        "The number of votes that this node's policy has returned since the process started, by vote value.",
-        lambda node: _by_vote_value(node.counters.cast),
-        label="value",
-    ),
     _counter(
         "acp_votes_recorded_total",
         "The number of votes from all voters committed since the process started, by vote value.",
@@ -290,17 +239,6 @@ _SNAPSHOT_METRICS: Final = (
         lambda node: min(((start_ms + end_ms) / 2000 for start_ms, end_ms in node.awaiting_vote), default=None),
     ),
     _gauge(
-        "acp_vote_deadline_timestamp_seconds",
-        "The earliest deadline, as Unix time, among the proposals that await this voter's vote. Absent if there is no"
-        " such proposal.",
-        lambda node: min((end_ms / 1000 for _, end_ms in node.awaiting_vote), default=None),
-    ),
-    _gauge(
-        "acp_unrecorded_votes",
-        "The number of this voter's votes on open proposals that are not in the audit log yet.",
-        lambda node: node.status.unrecorded_votes.count,
-    ),
-    _gauge(
         "acp_unrecorded_vote_age_seconds",
         "The age of this voter's oldest vote that is not in the audit log yet, or 0.",
         lambda node: node.status.unrecorded_votes.oldest_ms / 1000,
@@ -314,11 +252,6 @@ _SNAPSHOT_METRICS: Final = (
         "acp_missing_evidence_age_seconds",
         "The age of the oldest open proposal whose evidence this node lacks, or 0.",
         lambda node: node.status.missing_evidence.oldest_ms / 1000,
-    ),
-    _counter(
-        "acp_equivocation_proofs_total",
-        "The number of equivocation proofs committed since the process started.",
-        lambda node: node.counters.equivocations,
     ),
     # Agents
     _gauge(
@@ -334,11 +267,6 @@ _SNAPSHOT_METRICS: Final = (
         "The kind and the digest of this voter's active policy. Always 1.",
         lambda node: {(node.policy.kind, node.policy.digest): 1},
         label=("kind", "digest"),
-    ),
-    _gauge(
-        "acp_policy_loaded_timestamp_seconds",
-        "The Unix time at which the node loaded the active policy.",
-        lambda node: node.policy.loaded_ms / 1000,
     ),
     _gauge(
         "acp_policy_change_pending",
@@ -483,12 +411,6 @@ _SNAPSHOT_METRICS: Final = (
         label="voter",
     ),
     _gauge(
-        "acp_voter_height",
-        "The block height in the voter's latest heartbeat.",
-        lambda node: {peer.id: peer.height for peer in node.peers},
-        label="voter",
-    ),
-    _gauge(
         "acp_voter_last_contact_seconds",
         "The time since this node last received a message from the voter.",
         lambda node: {peer.id: peer.silent_ms / 1000 for peer in node.peers},
@@ -535,12 +457,6 @@ _SNAPSHOT_METRICS: Final = (
         "acp_tls_renewal_failing",
         "1 if the TLS certificate is due and the latest attempt to renew it through the issuer failed, otherwise 0.",
         lambda node: bool(node.status.renewal_error),
-    ),
-    _counter(
-        "acp_tls_renewals_total",
-        "The number of attempts to renew the TLS certificate through the issuer, by result: success or failure.",
-        lambda node: {result: node.renewals[result] for result in ("success", "failure")},
-        label="result",
     ),
 )
 """The metrics that are computed from a `Snapshot`, each with the function that reads its value."""

@@ -8,7 +8,6 @@ proposals, and `IdempotencyCache` deduplicates the other writes.
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import time
 from collections import defaultdict
@@ -93,8 +92,6 @@ EXPORT_BLOCKS: Final = 4
 
 This bounds how long other work waits, because reading a full block takes a tenth of a second.
 """
-
-_log = logging.getLogger(__name__)
 
 
 class ClientService:

@@ -101,23 +101,17 @@ class Totals:
     """Counts of a node's work since its process started.
 
     Attributes:
-        messages: Peer messages processed.
         blocks: Blocks committed.
         decisions: Proposals decided.
-        equivocations: Equivocation proofs committed.
         views: View changes.
         fsyncs: Writes that were synced to disk.
-        cast: Votes that this node's policy returned, by value.
         recorded: Committed votes of all voters, by value.
     """
 
-    messages: int = 0
     blocks: int = 0
     decisions: int = 0
-    equivocations: int = 0
     views: int = 0
     fsyncs: int = 0
-    cast: collections.Counter[str] = field(default_factory=collections.Counter)
     recorded: collections.Counter[str] = field(default_factory=collections.Counter)
 
     def __post_init__(self) -> None:
@@ -129,7 +123,6 @@ class Totals:
         self.blocks += 1
         effects = execution.state.block.effects
         self.decisions += len(effects.decided)
-        self.equivocations += len(effects.accused)
         self.views += len(effects.views)
         for tally in effects.decided:
             if tally.cause == TallyCause.SETTLED:

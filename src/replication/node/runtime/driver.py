@@ -449,7 +449,6 @@ class Driver:
                 break
             messages += 1
             self._process_message(*item, now_ms)
-        self.counters.messages += messages
         if not core.is_full:
             self._request_policy_votes()
         return messages
@@ -526,7 +525,6 @@ class Driver:
     def _on_evaluation(self, digest: str, evaluation: Evaluation) -> None:
         """Queue the result of a policy evaluation as an input for the state machine."""
         if (vote := _VOTES.get(evaluation.answer)) is not None:
-            self.counters.cast[vote.value] += 1
             self._calls.append(lambda now_ms: self.core.policy_voted(digest, vote, evaluation.reason, now_ms))
         else:
             has_failed = evaluation.answer in (Answer.ERROR, Answer.INVALID)

@@ -17,7 +17,6 @@ import contextlib
 import datetime as dt
 import logging
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from threading import Lock
@@ -132,11 +131,6 @@ class CertificateReloader:
     def renewal_error(self) -> str:
         """The reason why the automatic renewal is failing, or an empty string."""
         return "" if self.renewer is None else self.renewer.error
-
-    @property
-    def renewal_attempts(self) -> Counter[str]:
-        """The number of attempts to renew the TLS certificate, by result."""
-        return Counter() if self.renewer is None else self.renewer.attempts
 
     def force_reload(self) -> None:
         """Reload the TLS files at the next poll, even if they appear unchanged."""
