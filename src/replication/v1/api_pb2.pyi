@@ -233,38 +233,6 @@ HOLD_ACTION_RESTRICT: HoldAction.ValueType  # 3
 """The agent may run within the proposal's restriction."""
 Global___HoldAction: _TypeAlias = HoldAction  # noqa: Y015
 
-class _LogLevel:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _LogLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LogLevel.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    LOG_LEVEL_UNSPECIFIED: _LogLevel.ValueType  # 0
-    """Not set. This value is rejected."""
-    LOG_LEVEL_DEBUG: _LogLevel.ValueType  # 1
-    """All messages, including diagnostic details."""
-    LOG_LEVEL_INFO: _LogLevel.ValueType  # 2
-    """Informational messages, warnings and errors."""
-    LOG_LEVEL_WARNING: _LogLevel.ValueType  # 3
-    """Warnings and errors."""
-    LOG_LEVEL_ERROR: _LogLevel.ValueType  # 4
-    """Errors only."""
-
-class LogLevel(_LogLevel, metaclass=_LogLevelEnumTypeWrapper):
-    """The minimum severity of the messages that a node logs."""
-
-LOG_LEVEL_UNSPECIFIED: LogLevel.ValueType  # 0
-"""Not set. This value is rejected."""
-LOG_LEVEL_DEBUG: LogLevel.ValueType  # 1
-"""All messages, including diagnostic details."""
-LOG_LEVEL_INFO: LogLevel.ValueType  # 2
-"""Informational messages, warnings and errors."""
-LOG_LEVEL_WARNING: LogLevel.ValueType  # 3
-"""Warnings and errors."""
-LOG_LEVEL_ERROR: LogLevel.ValueType  # 4
-"""Errors only."""
-Global___LogLevel: _TypeAlias = LogLevel  # noqa: Y015
-
 @_typing.final
 class ProposeRequest(_message.Message):
     """A request to create a proposal."""
@@ -2386,28 +2354,6 @@ class ListVotersRequest(_message.Message):
 Global___ListVotersRequest: _TypeAlias = ListVotersRequest  # noqa: Y015
 
 @_typing.final
-class SetLogLevelRequest(_message.Message):
-    """A request to change a node's log level."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LEVEL_FIELD_NUMBER: _builtins.int
-    level: Global___LogLevel.ValueType
-    """The new log level."""
-    def __init__(
-        self,
-        *,
-        level: Global___LogLevel.ValueType = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetLogLevelRequest: _TypeAlias = SetLogLevelRequest  # noqa: Y015
-
-@_typing.final
 class ReloadPolicyRequest(_message.Message):
     """A request to reload a node's policy. It carries no policy, because the node reads its own files."""
 
@@ -2455,32 +2401,6 @@ class PolicyReload(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PolicyReload: _TypeAlias = PolicyReload  # noqa: Y015
-
-@_typing.final
-class LogLevelChange(_message.Message):
-    """The result of changing a node's log level."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    PREVIOUS_FIELD_NUMBER: _builtins.int
-    node_id: _builtins.str
-    """The voter ID of the node."""
-    previous: Global___LogLevel.ValueType
-    """The log level before the change."""
-    def __init__(
-        self,
-        *,
-        node_id: _builtins.str = ...,
-        previous: Global___LogLevel.ValueType = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "previous", b"previous"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LogLevelChange: _TypeAlias = LogLevelChange  # noqa: Y015
 
 @_typing.final
 class ClusterStatus(_message.Message):
