@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.benchmarks.bench_fleet import follow
+from tests.benchmarks.bench_mirror import follow
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.nginx import NGINX, mirror

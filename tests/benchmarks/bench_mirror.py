@@ -1,6 +1,6 @@
 """Measures how quickly a quarantine reaches a fleet of hosts, and how much load the fleet puts on the cluster.
 
-Usage: `python -m tests.benchmarks.bench_fleet`
+Usage: `python -m tests.benchmarks.bench_mirror`
 
 The benchmark runs four real nodes with the default voting rules, `acp service publish`, nginx and 20 real followers. It
 also simulates 5,000 hosts, each with its own connection. A simulated host polls like a follower and fetches every file
