@@ -80,6 +80,10 @@ class Cluster:
     def start(self) -> ClusterOverview:
         """Start the nodes that are not running, and wait until all voters are connected to each other."""
         self._start(self.local)
+        return self.wait_until_ready()
+
+    def wait_until_ready(self) -> ClusterOverview:
+        """Wait until all voters are connected to each other."""
         return asyncio.run(
             wait_until_ready(ClientConfig.from_directory(self.directory), self.local.require_alive, WAIT_SECONDS)
         )

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from anyio.from_thread import start_blocking_portal
 from tests.support import acp_processes, refund_worker
+from tests.support.fleet_load import enroll_sidecar
 from tests.support.nginx import running
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
 
@@ -28,11 +29,9 @@ from acp_harness.simulation.limit_invariant import LIMITED_AGENT, LimitInvariant
 from agent_consensus import Gate
 from agent_consensus.errors import PermitDeniedError, PermitPendingError
 from replication._util.codec import decode
-from replication._util.files import write_private
 from replication.admin.enrollment.provision import configure
 from replication.admin.hosts.backups import back_up, restore
 from replication.api.messages import ProposalInfo
-from replication.crypto.roles import Role
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.grants import Grant
 from replication.schema.permits import Permit
@@ -222,14 +221,7 @@ class Racers:
 @contextmanager
 def sidecar(cluster: Cluster, name: str) -> Iterator[str]:
     """Run a sidecar with a TLS certificate and a directory of its own, and yield its address."""
-    home = cluster.directory.with_name(name)
-    for folder in "ca", "clients":
-        (home / folder).mkdir(parents=True)
-    for file in "genesis.json", "ca/ca.crt":
-        shutil.copy(cluster.directory / file, home / file)
-    certificate, key = cluster.issue(Role.ENFORCER, name, agents=(LIMITED_AGENT,))
-    (home / "clients/enforcer.crt").write_bytes(certificate)
-    write_private(home / "clients/enforcer.key", key)
+    home = enroll_sidecar(cluster, name, LIMITED_AGENT)
     address = f"unix:{home}/s"
     options = "--dir", str(home), "--listen", address, "--agent=*"
     with running(acp_processes.start("sidecar", *options, log=home / "log")):
