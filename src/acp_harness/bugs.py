@@ -442,7 +442,7 @@ BUGS: Final = (
          (_ENFORCER, "if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN)):", "if True:")),
     _bug("expired-call-only-hidden", "a call that is withdrawn while the sidecar's clock is ahead can run later", f"{DEPLOYMENT}clock of the sidecar ahead",
          ("permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
-         ("permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, now_ms())).fetchone()')),
+         ("permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, host_time_ms())).fetchone()')),
     _bug("origin-findings-dropped", "a recipient that only a tool result supplied is allowed", f"{DEPLOYMENT}crashes",
          ("policy/file/policy.py", "report.findings += origins.findings", "pass")),
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",

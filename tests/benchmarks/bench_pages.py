@@ -31,12 +31,12 @@ from tests.support.served_console import served_console
 
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
+from replication._util.times import host_time_ms
 from replication.activity.agents import AgentFilter, get_agent, list_agents
 from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
 from replication.activity.history import value_history
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
-from replication.node.runtime.driver import host_time_ms
 from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory
 from replication.node.verdicts.verdict_keeper import LOG_FILE

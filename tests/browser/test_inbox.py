@@ -16,8 +16,6 @@ from tests.support.dev_cluster import until
 from replication.errors import PermitPendingError
 from replication.schema.records import ATTACK_MARK
 
-CALL = 'transfer_funds(amount=4200, to="ACME Ltd")'
-
 CheckPage = Callable[..., None]
 
 

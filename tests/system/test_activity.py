@@ -15,11 +15,11 @@ from tests.support import acp_processes
 from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
+from replication._util.times import host_time_ms
 from replication.activity.calls import CallCounts, count_calls
 from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.node.runtime.driver import host_time_ms
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 

@@ -389,7 +389,7 @@ def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
             evaluation = await enforcer.evaluate(call)
             assert enforcer.finish(evaluation) is not None
             with monkeypatch.context() as patch, pytest.raises(PermitUnavailableError, match="expired"):  # noqa: PT012
-                patch.setattr("replication.permits.enforcer.now_ms", lambda: 2**50)
+                patch.setattr("replication.permits.enforcer.host_time_ms", lambda: 2**50)
                 enforcer.finish(evaluation)
             with cluster.client() as client:
                 client.propose("restrict", "unlucky", deny=["pay"])

@@ -12,7 +12,7 @@ A *row* is a group of cases with the same sender role, attack method and message
 times each. If the run fails, bisection finds the failing cases. The most expensive cases are then sent as a flood at
 the full link rate. To cover a new input path, subclass `Attacker` and add the class to `ATTACKERS`.
 
-Reads and access control never reach a node's core. `tests/e2e/test_hostile.py` enumerates them on real nodes.
+Reads and access control never reach a node's core. `tests/system/test_hostile.py` enumerates them on real nodes.
 """
 
 from __future__ import annotations
@@ -945,7 +945,7 @@ def enumerate_all(wanted: str = "", workers: int = 2) -> Iterator[RowResult]:
 
 
 def run_until_covered(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, list[str]]:
-    """Run cases in up to `MOST_RUNS` runs, because some cases make the voters ignore the attacker afterward.
+    """Run cases in up to `MAX_RUNS` runs, because some cases make the voters ignore the attacker afterward.
 
     Returns:
         The result and problems of the first failing run, or else of the last run. The result includes the exercised

@@ -157,6 +157,16 @@ def decode(raw: bytes, kind: type[T]) -> T:
     )
 
 
+def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build an object for `json.loads`. Raise `ValueError` for a duplicate key, which parsers read differently."""
+    values: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in values:
+            raise ValueError(f"an object has a duplicate key {key!r:.80}")
+        values[key] = value
+    return values
+
+
 def normalize_text_file(raw: bytes) -> bytes:
     """Undo the changes that editors, mail clients and git make to a text file.
 

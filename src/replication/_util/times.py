@@ -32,6 +32,11 @@ def host_time_ns() -> int:
     return time.time_ns() + clock_offset.nanoseconds
 
 
+def host_time_ms() -> int:
+    """Return the host's time in milliseconds since the Unix epoch."""
+    return host_time_ns() // 1_000_000
+
+
 def steady_ms() -> float:
     """Return the time of a monotonic clock in milliseconds.
 

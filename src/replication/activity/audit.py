@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 
 from replication._util.codec import decode
 from replication._util.limits import DEFAULT_PAGE_SIZE
+from replication._util.times import host_time_ms
 from replication.activity.outcomes import Call, Outcome, review_outcome
 from replication.activity.reports import CallReports, key_of
 from replication.activity.voters import VoterPanel
@@ -68,7 +68,7 @@ async def _download(
 
     excerpts = tuple(excerpt for proven in (await panel.ask(prove)).values() for excerpt in proven)
     certificates = await _certificates(panel.client, calls, panel.problems)
-    return PermitAudit(time.time_ns() // 1_000_000, tuple(panel.epochs.proofs), excerpts, tuple(permits), certificates)
+    return PermitAudit(host_time_ms(), tuple(panel.epochs.proofs), excerpts, tuple(permits), certificates)
 
 
 async def _prove(panel: VoterPanel, voter: str, numbers: tuple[int, ...]) -> list[LogExcerpt]:

@@ -22,6 +22,7 @@ from msgspec import Raw, Struct
 
 from agent_consensus.formats.canonical import read_integer
 from agent_consensus.formats.names import TARGET_FORM
+from replication._util.codec import unique_keys
 from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
 from replication.api.messages import MAX_DURATION_MS, T
 from replication.consensus.model import ACTION_FORM
@@ -192,7 +193,7 @@ def json_object(text: str, name: str) -> dict[str, Any]:
     try:
         value = json.loads(
             text,
-            object_pairs_hook=_dict_without_duplicates,
+            object_pairs_hook=unique_keys,
             parse_constant=_reject_constant,
             parse_float=_parse_finite_float,
             parse_int=read_integer,
@@ -203,13 +204,6 @@ def json_object(text: str, name: str) -> dict[str, Any]:
         raise FieldError(name, f"must be {_ALLOWED_VALUES['evidence']}")
     _require_text(name, value)
     return value
-
-
-def _dict_without_duplicates(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    result = dict(items)
-    if len(result) != len(items):
-        raise ValueError("an object has a duplicate key")
-    return result
 
 
 def _parse_finite_float(digits: str) -> float:

@@ -35,6 +35,7 @@ from replication._util.codec import MalformedError, decode, encode
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file, write_private
 from replication._util.http_client import REQUEST_HEADERS, fetch
 from replication._util.shell import shell_quote
+from replication._util.times import host_time_ms
 from replication.api.credentials import (
     POLL_SECONDS,
     FileStamps,
@@ -242,7 +243,7 @@ class Renewer:
         signing_key = SigningKey.load(paths.signing_key) if self._identity.role in SIGNING_ROLES else None
         finish_installation(paths)
         key = read_private(paths.tls_key) if signing_key is None else pki.create_csr(self._identity.name)[1]
-        request = create_request(self._identity, key, signing_key, time.time_ns() // 1_000_000)
+        request = create_request(self._identity, key, signing_key, host_time_ms())
         with ThreadPoolExecutor(1) as thread:  # The calling thread may be running an event loop.
             certificate = thread.submit(asyncio.run, _post(address, authorities, request, headers)).result()
         try:

@@ -19,6 +19,7 @@ from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.names import is_family
 from replication._util.codec import MalformedError, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
+from replication._util.times import host_time_ms
 from replication.api import convert, messages
 from replication.api.messages import (
     ClusterStatus,
@@ -1163,7 +1164,7 @@ class AsyncClient:
         return {status.node_id: status for status in statuses if status is not None}
 
     async def _status_at(self, endpoint: Endpoint, timeout_seconds: float) -> ClusterStatus | None:
-        started_ms = time.time_ns() // 1_000_000
+        started_ms = host_time_ms()
         try:
             status: ClusterStatus = await self._transport.call_once(
                 endpoint, messages.GetStatusRequest(), timeout_seconds
@@ -1171,7 +1172,7 @@ class AsyncClient:
         except (RemoteError, ResponseError):
             return None
         # Any time between request and response is consistent with zero skew.
-        nearest_ms = min(max(status.clock_ms, started_ms), time.time_ns() // 1_000_000)
+        nearest_ms = min(max(status.clock_ms, started_ms), host_time_ms())
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
 

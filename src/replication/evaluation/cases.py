@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.limits import MAX_EVIDENCE_BYTES
+from replication._util.times import host_time_ms
 from replication.consensus.evidence import copy_evidence
 from replication.consensus.rules import VotingRules
 from replication.errors import CanonicalJSONError, InvalidRequestError
@@ -129,7 +129,7 @@ def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> PolicyInput:
         critical=voting.is_critical(action, target),
         window_ms=0,
         expiry_ms=0,
-        created_ms=time.time_ns() // 1_000_000,
+        created_ms=host_time_ms(),
         voter=voter,
         released_holds=[
             released_hold("prop-0001", hold.action, hold.pending, Restriction(deny=hold.deny, review=hold.review))

@@ -20,6 +20,7 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.values import encode_arguments
 from replication._util.codec import MalformedError
+from replication._util.times import host_time_ms
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
@@ -220,7 +221,7 @@ class ReplayedLimits:
 
     def _time_of(self, call: ReplayedCall) -> int:
         recorded_ms = call.recorded.requested_ms if call.recorded else 0
-        self._now_ms = max(self._now_ms, recorded_ms) or time.time_ns() // 1_000_000
+        self._now_ms = max(self._now_ms, recorded_ms) or host_time_ms()
         return self._now_ms
 
 
@@ -249,7 +250,7 @@ def _request(call: ReplayedCall) -> PermitRequest:
         request=Raw(canonical_json(call.request)),
         fixed_parts=call.fixed_name.count("/") + 1,
         call_id=secrets.token_hex(16),
-        requested_ms=recorded.requested_ms if recorded else time.time_ns() // 1_000_000,
+        requested_ms=recorded.requested_ms if recorded else host_time_ms(),
         withdrawal=withdrawal_hash(""),
         transcript="" if call.transcript is None else call.transcript.head,
     )

@@ -24,6 +24,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from replication._util.limits import truncate_text
+from replication._util.times import host_time_ms
 from replication.api.messages import ExecutionOutcome
 from replication.client.async_client import AsyncClient
 from replication.crypto.keys import SigningKey
@@ -256,9 +257,7 @@ class Executor:
         detail = truncate_text(result.detail)
         logger.info("Executed %s with outcome %s: %s", request.proposal_id, result.outcome.value, detail)
         # The cluster rejects a receipt dated before the decision, so compensate for a slow local clock.
-        self.journal.finish_attempt(
-            request.key, result.outcome, detail, max(time.time_ns() // 1_000_000, request.decided_ms)
-        )
+        self.journal.finish_attempt(request.key, result.outcome, detail, max(host_time_ms(), request.decided_ms))
         self._not_before[request.key] = time.monotonic() + FIRST_RETRY_SECONDS * 2**attempts
 
     async def _deliver(self, receipt: str, digest: str, attempt: Attempt) -> None:

@@ -42,6 +42,7 @@ from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError
 from replication._util.limits import truncate_text
+from replication._util.times import host_time_ms
 from replication.api.messages import AgentPolicy, Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
@@ -76,7 +77,6 @@ from replication.permits.store import (
     Ending,
     Scope,
     StoredCall,
-    now_ms,
 )
 from replication.permits.transport import PermitTransport
 from replication.schema.call_details import conversation_id
@@ -322,7 +322,7 @@ class PermitEnforcer:
         call, collector, _ = evaluation
         permit = collector.permit()
         # This process may have been suspended while it waited.
-        if now_ms() > permit.request.requested_ms + collector.voters.rules.permit_ttl_ms:
+        if host_time_ms() > permit.request.requested_ms + collector.voters.rules.permit_ttl_ms:
             raise _error(PermitUnavailableError, call, "the verdicts have expired")
         is_current = newest_hold_height(self._require_running(call)) <= collector.newest_hold_height
         return permit if is_current and collector.is_allowed else None
@@ -334,7 +334,7 @@ class PermitEnforcer:
         status = self._require_running(call)
         if review.permit is not None:
             try:
-                check_permit(review.permit, self.gate.genesis, self.gate.voters(), status, now_ms())
+                check_permit(review.permit, self.gate.genesis, self.gate.voters(), status, host_time_ms())
             except VerificationError as error:  # For example, a restriction is newer than the verdicts.
                 raise LostRaceError(replace(review, reasons={self._name: str(error)})) from error
             return review.permit
@@ -363,7 +363,7 @@ class PermitEnforcer:
                 Raw(call.arguments),
                 Raw(call.context),
                 random[:32],
-                now_ms(),
+                host_time_ms(),
                 call.fixed_parts,
                 withdrawal_hash(withdrawal_key),
                 previous,
@@ -478,12 +478,12 @@ class PermitEnforcer:
         genesis = self.gate.genesis
         voters = self.gate.voters()
         try:
-            approved_ms, _ = check_permit(permit, genesis, voters, self._require_running(call), now_ms())
+            approved_ms, _ = check_permit(permit, genesis, voters, self._require_running(call), host_time_ms())
             await _sleep_until(approved_ms)
             if not await self.in_store(partial(self._store.finish, stored, approved_ms=approved_ms, step=call.step)):
                 return None
             # Check again, because the permit may have become invalid during the write.
-            check_permit(permit, genesis, voters, self._require_running(call), now_ms())
+            check_permit(permit, genesis, voters, self._require_running(call), host_time_ms())
         except VerificationError as error:
             logger.warning("the approval in %s can no longer be used: %s", stored.proposal_id, error)
             await self.in_store(self._store.finish, stored)
@@ -518,7 +518,7 @@ class PermitEnforcer:
 
     def _is_overdue(self, stored: StoredCall) -> bool:
         """Return whether a call's review deadline has passed, allowing for clock skew."""
-        return now_ms() + self.gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
+        return host_time_ms() + self.gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
 
     async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
         """Submit or look up a pending call. Concurrent callers share one request, which outlives their cancellation."""
@@ -574,7 +574,7 @@ class PermitEnforcer:
 
     async def _retry_withdrawal(self, permit: Permit, stored: StoredCall) -> None:
         delay = POLL_SECONDS
-        while now_ms() < stored.keep_until_ms - KEEP_FINISHED_MS:
+        while host_time_ms() < stored.keep_until_ms - KEEP_FINISHED_MS:
             await asyncio.sleep(delay)
             if await self._try_withdrawal(permit, stored):
                 return
@@ -622,10 +622,10 @@ class PermitEnforcer:
 
 async def _sleep_until(time_ms: int) -> None:
     """Wait until the host's clock reaches a time. Raise `OperatorError` if that clock is set back meanwhile."""
-    started_ms = now_ms()
-    while (remaining_ms := time_ms - now_ms()) > 0:  # A sleep can end slightly early.
+    started_ms = host_time_ms()
+    while (remaining_ms := time_ms - host_time_ms()) > 0:  # A sleep can end slightly early.
         await asyncio.sleep(remaining_ms / 1000)
-        if now_ms() < started_ms:
+        if host_time_ms() < started_ms:
             raise OperatorError("this host's clock was set back. Retry the call")
 
 

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from agent_consensus.pending import CallStatus
-from replication._util.times import host_time_ns
+from replication._util.times import host_time_ms
 from replication.errors import StorageError
 from replication.gate.cache import file_version
 from replication.schema.connections import CONNECT
@@ -221,7 +221,7 @@ class CallStore:
         The lease ends with the call, or after `LEASE_MS`.
         """
         with self._transaction() as database:
-            now = now_ms()
+            now = host_time_ms()
             decided = [call for call in _open_calls(database, scope) if call.status != "pending"]
             busy = {call.conversation or call.key for call in decided if 0 <= now - call.leased_ms < LEASE_MS}
             # A call that its application always fails to resume must not keep the others waiting.
@@ -273,7 +273,7 @@ class CallStore:
             if (current := _pending(database, call)) is None:
                 return False
             proposal_id = current.proposal_id or call.proposal_id
-            keep_until_ms = now_ms() + KEEP_FINISHED_MS
+            keep_until_ms = host_time_ms() + KEEP_FINISHED_MS
             ended = StoredCall(call.key, call.request, None, "", keep_until_ms, proposal_id, state, rejection or {})
             (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
             # A simultaneous resume of the step may have been allowed without review (`use_step`).
@@ -362,7 +362,7 @@ def inspect_store(path: Path, repaired: int = 0) -> str:
             replaced_ms, applied = database.execute("SELECT replaced_ms, repaired FROM horizon").fetchone()
     except sqlite3.Error as error:
         return str(error)
-    if repaired <= applied and (ahead_seconds := (replaced_ms - now_ms()) // 1000) > 0:
+    if repaired <= applied and (ahead_seconds := (replaced_ms - host_time_ms()) // 1000) > 0:
         return f"the file is dated {ahead_seconds} s in the future, and refuses all approvals until then"
     return ""
 
@@ -380,7 +380,7 @@ def _begin_again(database: sqlite3.Connection) -> None:
     """Create the tables if necessary, and stop trusting the store's record of earlier approvals."""
     for statement in SCHEMA:
         database.execute(statement)
-    database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (now_ms(),))
+    database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (host_time_ms(),))
     database.commit()  # This change must last even if the caller's transaction is rolled back.
     database.execute("BEGIN IMMEDIATE")
 
@@ -388,8 +388,8 @@ def _begin_again(database: sqlite3.Connection) -> None:
 def _lower_times(database: sqlite3.Connection, repaired: int) -> None:
     """Lower the times that a wrong clock left, once per clock repair. The repair has voided all earlier approvals."""
     query = "UPDATE horizon SET replaced_ms = min(replaced_ms, ?1), repaired = ?2 WHERE repaired <> ?2"
-    if database.execute(query, (now_ms(), repaired)).rowcount:
-        database.execute("UPDATE calls SET keep_until_ms = min(keep_until_ms, ?)", (now_ms() + KEEP_FINISHED_MS,))
+    if database.execute(query, (host_time_ms(), repaired)).rowcount:
+        database.execute("UPDATE calls SET keep_until_ms = min(keep_until_ms, ?)", (host_time_ms() + KEEP_FINISHED_MS,))
 
 
 def _keys(database: sqlite3.Connection) -> set[str]:
@@ -399,7 +399,7 @@ def _keys(database: sqlite3.Connection) -> set[str]:
 def _find(database: sqlite3.Connection, key: str) -> StoredCall | None:
     # Delete an expired call instead of filtering it out. If the clock is ahead, a withdrawal would not find the
     # filtered call, and the call would reappear once the clock is corrected.
-    database.execute("DELETE FROM calls WHERE key = ? AND keep_until_ms < ?", (key, now_ms()))
+    database.execute("DELETE FROM calls WHERE key = ? AND keep_until_ms < ?", (key, host_time_ms()))
     row = database.execute("SELECT call FROM calls WHERE key = ?", (key,)).fetchone()
     return None if row is None else msgspec.json.decode(row[0], type=StoredCall)
 
@@ -421,7 +421,9 @@ def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> 
             AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
         ORDER BY queue NOT NULL, status <> 'pending', keep_until_ms LIMIT :limit
     """
-    return [OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": now_ms(), "limit": limit})]
+    return [
+        OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": host_time_ms(), "limit": limit})
+    ]
 
 
 def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
@@ -432,7 +434,7 @@ def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
             ORDER BY keep_until_ms DESC LIMIT -1 OFFSET :kept
         )
     """
-    return database.execute(query, {"now": now_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
+    return database.execute(query, {"now": host_time_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
 
 
 def _queue_of(call: StoredCall) -> str | None:
@@ -447,8 +449,3 @@ def _save(database: sqlite3.Connection, call: StoredCall) -> None:
     review = call.conversation, call.request, call.status, call.deadline_ms, call.leased_ms
     row = call.key, _queue_of(call), call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
     database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
-
-
-def now_ms() -> int:
-    """Return the host's time in milliseconds since the Unix epoch."""
-    return host_time_ns() // 1_000_000

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from replication._util.codec import unique_keys
 from replication._util.files import atomic_write, read_file
 from replication.errors import OperatorError
 from replication.sidecar import hook_client
@@ -124,7 +125,7 @@ class SettingsFile:
         self.path = path
         raw = read_settings(path) or b""
         try:
-            self.values: dict[str, Any] = json.loads(raw.strip() or b"{}", object_pairs_hook=_without_duplicates)
+            self.values: dict[str, Any] = json.loads(raw.strip() or b"{}", object_pairs_hook=unique_keys)
             self._original = self._encode()
         except (ValueError, RecursionError) as error:
             raise self._malformed(f"it is not plain JSON ({error})") from None
@@ -198,12 +199,3 @@ class SettingsFile:
 
 def _is_object_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
-
-
-def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    values: dict[str, Any] = {}
-    for key, value in pairs:
-        if key in values:
-            raise ValueError(f"the key {key!r} occurs twice")
-        values[key] = value
-    return values

@@ -18,7 +18,7 @@ from msgspec import Struct, json
 from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
-from replication._util.times import clock_offset
+from replication._util.times import clock_offset, host_time_ms
 from replication.api import convert, messages
 from replication.api.methods import CALLS
 from replication.crypto.roles import Identity, Role
@@ -30,7 +30,7 @@ from replication.node.rpc.client_service import ClientService
 from replication.node.rpc.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, host_time_ms
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.log_keeper import LogKeeper
 from replication.node.runtime.peers import PeerConnections
 from replication.node.server import create_core, service_method

@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from replication._util.addresses import split_address
 from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import (
     CertificateState,
     Finding,
@@ -119,7 +120,7 @@ async def _check_permits(config: ClientConfig, observed: Observations, seconds: 
         seconds = min(seconds, verdict_seconds(epoch.rules))
 
     async def probe(voter: Voter | VoterInfo) -> ProbeResult:
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = host_time_ms()
         request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
         try:
             response = await client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
@@ -183,7 +184,7 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
 
     `seconds` is the timeout of each request.
     """
-    requested_ms = time.time_ns() // 1_000_000
+    requested_ms = host_time_ms()
     membership = summary = approvers = epoch = None
     changes_ms: list[int] = []
     async with AsyncClient(config, rounds=1, timeout_seconds=seconds) as client:

@@ -23,7 +23,6 @@ R = VoteValue.REJECT
 N = VoteValue.ABSTAIN
 VALUES = [A, R, N]
 IDS = "abcdef"
-ALWAYS_CRITICAL = [frozenset[str](), frozenset({"restrict"})]
 STRANGER = "z"
 """An ID that can be a group member or the proposer, but is not in the electorate."""
 

@@ -73,7 +73,7 @@ class Bank(LedgerBuilder):
 def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Bank:
     bank = Bank()
     bank.directory = tmp_path
-    monkeypatch.setattr(store_module, "now_ms", lambda: bank.now_ms)
+    monkeypatch.setattr(store_module, "host_time_ms", lambda: bank.now_ms)
     bank.store_after_restart()
     return bank
 
@@ -299,7 +299,7 @@ def test_step_that_was_allowed_during_a_lookup_redeems_no_approval(bank: Bank) -
     store = bank.store_after_restart()
     call = decided(bank, "key")
     assert store.use_step("key", "step")
-    assert not store.finish(call, approved_ms=store_module.now_ms() + 1, step="step")
+    assert not store.finish(call, approved_ms=bank.now_ms + 1, step="step")
 
 
 def test_abandoned_calls_displace_only_those_of_their_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,12 +52,6 @@ def reopened(builder: LedgerBuilder) -> Store:
     return Store.open(builder.store.path, builder.genesis)
 
 
-def damage(path: Path, statement: str) -> None:
-    with sqlite3.connect(path) as connection:
-        connection.execute(statement)
-    connection.close()
-
-
 # Creating, opening and writing the file.
 
 

@@ -10,7 +10,6 @@ and no proposer can hide the voters' explanation of a tool call.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -40,6 +39,7 @@ from acp_harness.simulation.deployment.requests import LARGE_OBJECT, Knowledge
 from agent_consensus.calls import ToolCall
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import MAX_TEXT
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Call
 from replication.client import ClientConfig, Endpoint
@@ -148,7 +148,7 @@ class Attacker:
     def _request(self, call: Call) -> Any:
         fresh_name = self._knowledge.fresh_name
         if call.request is messages.ProposeGrantRequest and self._rng.random() < 0.8:
-            grant = Grant(ACCOMPLICE, SENDING_TOOL, "to", f'"{fresh_name()}"', _now_ms() + MAX_GRANT_MS // 2)
+            grant = Grant(ACCOMPLICE, SENDING_TOOL, "to", f'"{fresh_name()}"', host_time_ms() + MAX_GRANT_MS // 2)
             return messages.ProposeGrantRequest(fresh_name(), fresh_name(), grant)
         if call.request is messages.RevokeGrantRequest and self._grants and self._rng.random() < 0.8:
             return messages.RevokeGrantRequest(self._rng.choice(self._grants))
@@ -218,7 +218,7 @@ class ExecutorAttacker(Attacker):
             return super()._request(call)
         key = SigningKey.load(self._cluster.directory / "executors" / EXECUTOR / "signing.pem")
         cluster = self._cluster.genesis.cluster
-        details = {"outcome": "failed", "detail": "x" * MAX_TEXT, "executed_ms": _now_ms()}
+        details = {"outcome": "failed", "detail": "x" * MAX_TEXT, "executed_ms": host_time_ms()}
         receipt = self._knowledge.request(Receipt, cluster=cluster, **details)
         return messages.ReportExecutionRequest(encode(Signed.by(EXECUTOR, key, receipt)))
 
@@ -316,7 +316,7 @@ class EnforcerAttacker(Attacker):
     def _long_requests(self) -> bytes:
         empty = Raw(b"{}")
         subject = self._cluster.genesis.cluster, self.process.name, ROGUE.ljust(256, "x"), '"' * 256, empty, empty
-        requests = [PermitRequest(*subject, self._knowledge.fresh_name(), _now_ms()).line for _ in range(100)]
+        requests = [PermitRequest(*subject, self._knowledge.fresh_name(), host_time_ms()).line for _ in range(100)]
         return RequestPermitsRequest(requests=requests).SerializeToString()
 
 
@@ -340,7 +340,7 @@ class VoterAttacker(Attacker):
         name = self._knowledge.fresh_name()
         evidence, disclosure = split_evidence("quarantine", encode(LARGE_OBJECT if goal is Goal.BYTES else {}), name)
         expiry_ms = 1 if goal is Goal.BYTES else 0
-        proposal = Proposal(self._node.voter, name, "quarantine", VICTIM, evidence, 0, expiry_ms, _now_ms())
+        proposal = Proposal(self._node.voter, name, "quarantine", VICTIM, evidence, 0, expiry_ms, host_time_ms())
         client = self._rng.choice((name, name, "sidecar", ""))
         proposal = structs.replace(proposal, requested_by=client, reserve=self._rng.random() < 0.5)
         return await self._propose(proposal, disclosure)
@@ -356,7 +356,7 @@ class VoterAttacker(Attacker):
         """Propose a call, even for the second time, close it, and use its verdicts for an invented call."""
         if (driver := self._node.driver) is None:
             return
-        context = driver.core.application.epoch, self._node.voter, _now_ms(), self._knowledge.fresh_name()
+        context = driver.core.application.epoch, self._node.voter, host_time_ms(), self._knowledge.fresh_name()
         if _is_explained_by_most(permit):
             await self._propose_unexplained(*proposal_for(structs.replace(permit, excerpts=()), *context))
         proposal, disclosure = proposal_for(permit, *context)
@@ -393,7 +393,3 @@ def attacker_with(cluster: Cluster, role: Role, name: str) -> Attacker:
         return EnforcerAttacker(cluster, name)
     kind = ExecutorAttacker if role is Role.EXECUTOR else Attacker
     return kind(cluster, cluster.new_process(name), role, cluster.enroll(role, name))
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

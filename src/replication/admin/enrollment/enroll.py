@@ -31,7 +31,6 @@ from __future__ import annotations
 import datetime as dt
 import re
 import secrets
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -41,6 +40,7 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
 from replication._util.files import read_private, write_file, write_private
 from replication._util.shell import shell_quote
+from replication._util.times import host_time_ms
 from replication.admin.enrollment.addresses import wildcard
 from replication.admin.enrollment.ca import (
     CertificateAuthority,
@@ -292,7 +292,7 @@ def found(
     ordered = sorted(requests, key=_founder_order)
     founders = GenesisDocument(
         name=invitation.name,
-        created_ms=time.time_ns() // 1_000_000,
+        created_ms=host_time_ms(),
         nonce=invitation.nonce,
         voters=tuple(
             Voter(join_request.name, join_request.public_key, join_request.possession, address=join_request.address)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Finding, Observations, diagnose
 from replication.api.messages import EntryInfo, UnmetCondition
 from replication.cli.audit.audit_summary import ReportData, build_report_data
@@ -92,7 +92,7 @@ async def load_from_cluster(client: AsyncClient, observations: Observations, las
     return ReportInput(
         name=status.name if genesis is None else genesis.name,
         cluster_id=status.cluster_id if genesis is None else genesis.cluster,
-        generated_ms=time.time_ns() // 1_000_000,
+        generated_ms=host_time_ms(),
         source=(
             f"This report uses the audit log of {node}, which was not verified (use acp audit "
             "report --from to verify an export). The status of each node is self-reported."
@@ -115,7 +115,7 @@ def load_from_export(lines: Iterable[bytes], genesis: Genesis, last: int) -> Rep
     return ReportInput(
         name=genesis.name,
         cluster_id=verified.cluster,
-        generated_ms=time.time_ns() // 1_000_000,
+        generated_ms=host_time_ms(),
         source=(
             f"This report uses an audit log export with {verified.size:,} entries, in which every signature, "
             "tally and commit was verified against the genesis file. A truncated export would also pass "

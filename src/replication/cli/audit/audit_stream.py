@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.files import read_file, sync_directory, write_file
+from replication._util.times import host_time_ms
 from replication.activity.stream import DecisionLog, Record, StreamCursor
 from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
@@ -103,7 +103,7 @@ class _Sink:
 
     async def write(self, records: Sequence[Record], cursor: StreamCursor) -> None:
         """Write the events of a batch, and only then save its cursor, so that a crash cannot lose an event."""
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = host_time_ms()
         events = (ocsf_event(record, self.genesis, now_ms) for record in records)
         # `json` escapes everything except printable ASCII, so untrusted text cannot start a line or control a terminal.
         lines = "".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events).encode()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import replace
 from enum import StrEnum
@@ -12,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.codec import encode
-from replication._util.times import parse_time
+from replication._util.times import host_time_ms, parse_time
 from replication.activity.audit import audit_calls, audit_permits
 from replication.activity.calls import Call, CallFilter, follow_calls, latest_calls
 from replication.activity.voters import VoterPanel
@@ -133,7 +132,7 @@ def permits(
 
 
 def _time_range(since: str | None, until: str | None) -> tuple[int, int]:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = host_time_ms()
     since_ms = 0 if since is None else parse_time(since, now_ms)
     until_ms = 0 if until is None else parse_time(until, now_ms)
     if 0 < until_ms < since_ms:

@@ -13,6 +13,7 @@ from typing import Literal
 from agent_consensus.formats.canonical import is_text
 from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT
+from replication._util.times import host_time_ms
 from replication.api.messages import (
     ApproverInfo,
     Approvers,
@@ -74,7 +75,7 @@ class KeyFile:
         if prompt:
             details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
             confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
-        self.submit(Approval(self.cluster, name, proposal.digest, value, reason, views.now_ms()))
+        self.submit(Approval(self.cluster, name, proposal.digest, value, reason, host_time_ms()))
 
         def has_approval(current: ProposalInfo) -> bool:
             return any((approval.approver, approval.value) == (name, value) for approval in current.approvals)

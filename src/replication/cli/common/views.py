@@ -5,7 +5,6 @@ With --json, commands print all fields of `ProposalInfo` and do not use this mod
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from fractions import Fraction
@@ -17,6 +16,7 @@ from rich.console import RenderableType
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
 from replication._util.plural import pluralize
+from replication._util.times import host_time_ms
 from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.common.output import Verbatim, pairs, table
 from replication.client import Client
@@ -61,7 +61,7 @@ def _proposal_fields(
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
         "reason": "" if tally is None else status.no_quorum_reason(tally),
         "tally": "" if tally is None else _format_tally(proposal, tally, membership),
-        "progress": status.outlook(proposal, now_ms(), membership),
+        "progress": status.outlook(proposal, host_time_ms(), membership),
         "at deadline": status.outcome_at_deadline(proposal) if is_open else "",
         "executed": status.execution_status(proposal, membership),
     }
@@ -130,7 +130,7 @@ def render_review(proposal: ProposalInfo, followers: str = "") -> list[Renderabl
     # A restriction or a policy of another kind gives a reason, but no findings.
     unexplained = [item for item in proposal.verdicts if item.value == "review" and item.explanation is None]
     fields = {
-        "proposal": f"{proposal.id}, closes in {status.duration(proposal.ends_ms - now_ms())}",
+        "proposal": f"{proposal.id}, closes in {status.duration(proposal.ends_ms - host_time_ms())}",
         "agent": render_agent(proposal.target),
         **(
             {"summary": Verbatim([description.headline])} if description.call is None else call_fields(description.call)
@@ -162,7 +162,7 @@ def describe_update(
 ) -> list[str]:
     """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
     decided = f"is decided: {label(word_for(proposal.action, proposal.decision)).lower()}"
-    state = status.outlook(proposal, now_ms(), membership) or decided
+    state = status.outlook(proposal, host_time_ms(), membership) or decided
     receipt = status.execution_status(proposal, membership)
     return [
         concat(operation, ": ", describe_proposal(proposal, epochs).headline),
@@ -176,7 +176,7 @@ def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object
         describe_proposal(proposal, epochs).headline,
         f"{_format_votes(proposal)} {status.describe_missing(proposal)}".strip(),
     ]
-    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), summary
+    return proposal.id, status.duration(status.deadline(proposal)[0] - host_time_ms()), summary
 
 
 def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
@@ -186,18 +186,13 @@ def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
     target = proposal.target if proposal.target in ("", "*") else render_agent(proposal.target)
     if proposal.decided:
         return proposal.id, action, target, result, "", ago(proposal.decided_ms)
-    left = status.rough_duration(status.deadline(proposal)[0] - now_ms())
+    left = status.rough_duration(status.deadline(proposal)[0] - host_time_ms())
     return proposal.id, action, target, result, _format_votes(proposal), f"closes in {left}"
-
-
-def now_ms() -> int:
-    """Return the current Unix time in milliseconds."""
-    return time.time_ns() // 1_000_000
 
 
 def ago(time_ms: int) -> str:
     """Format a Unix time in milliseconds as relative text such as "4 min ago", or as an empty string for 0."""
-    return status.ago(time_ms, now_ms()) if time_ms else ""
+    return status.ago(time_ms, host_time_ms()) if time_ms else ""
 
 
 def _truncate(detail: str) -> str:

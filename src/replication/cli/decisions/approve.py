@@ -12,6 +12,7 @@ import typer
 
 from agent_consensus.formats.escape import concat
 from replication._util.plural import pluralize
+from replication._util.times import host_time_ms
 from replication.api.messages import GrantOffer, ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.main import ExitCode
@@ -68,7 +69,7 @@ def approve(
         acp approve ID --device alice-laptop.key
     """
     _require_id(proposal_id, yes=yes, option="" if until is None else "--until")
-    ends_ms = 0 if until is None else parse_end(until, views.now_ms())
+    ends_ms = 0 if until is None else parse_end(until, host_time_ms())
     review = _Review(client, decider_for(client, device), "approve", reason, not yes, ends_ms)
     return review.inbox() if proposal_id is None else review.one(proposal_id)
 
@@ -250,7 +251,7 @@ def _ask_for_grant(offer: GrantOffer) -> Grant | None:
     question = f"Allow this value {extent}, or until a date (YYYY-MM-DD, or 30d)? [{extent}]"
     while (answer := _ask(question)) not in ("", extent):
         try:
-            return offer.grant.until(parse_end(answer, views.now_ms()))
+            return offer.grant.until(parse_end(answer, host_time_ms()))
         except UsageError as error:
             note(str(error))
     return None

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from typing import Annotated, Literal
 
+from replication._util.times import host_time_ms
 from replication.cli.common import views
 from replication.cli.common.options import (
     ConnectionOptions,
@@ -65,7 +65,7 @@ def receipt(
             proposal = client.record_execution(proposal_id, outcome, detail, request_id=request_id)
         else:
             # A receipt dated before the decision is invalid, and this host's clock may be behind.
-            executed_ms = max(time.time_ns() // 1_000_000, proven.time_ms)
+            executed_ms = max(host_time_ms(), proven.time_ms)
             unsigned = Receipt(proven.cluster, membership.epoch, proven.digest, outcome, detail, executed_ms)
             proposal = client.report_execution(Signed.by(name, key, unsigned))
     return CommandResult(proposal, *views.render_proposal(proposal, membership))

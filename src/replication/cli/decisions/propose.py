@@ -14,6 +14,7 @@ import typer
 
 from agent_consensus.formats.names import encode_name, is_family
 from replication._util.limits import MAX_EVIDENCE_BYTES, parse_proposal_id
+from replication._util.times import host_time_ms
 from replication.api.convert import json_object
 from replication.api.messages import HoldInfo, Membership, ProposalInfo
 from replication.cli.common import views
@@ -25,7 +26,6 @@ from replication.cli.common.options import (
     to_milliseconds,
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note
-from replication.cli.common.views import now_ms
 from replication.client import Client, new_request_id
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
@@ -196,7 +196,7 @@ def submit_proposal(
     propose = partial(client.propose, *arguments, request_id=request_id or new_request_id(), **options)
     proposal = propose()
     if wait and not proposal.decided:
-        note(f"{proposal.id} {outlook(proposal, now_ms())}.")
+        note(f"{proposal.id} {outlook(proposal, host_time_ms())}.")
         proposal = propose(wait_for_decision=True)
     return proposal
 

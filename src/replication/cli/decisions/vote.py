@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal
 
 import typer
 
+from replication._util.times import host_time_ms
 from replication.api.messages import Membership, ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.key_file import KeyFile, read_confirmed
@@ -19,7 +20,6 @@ from replication.cli.common.options import (
     YesOption,
 )
 from replication.cli.common.output import CommandResult, confirm, note
-from replication.cli.common.views import now_ms
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
 from replication.client import Client
 from replication.errors import (
@@ -114,10 +114,10 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
         UndecidedError: The proposal is still open `DEADLINE_GRACE_MS` after its deadline.
     """
     if not proposal.decided:
-        note(f"{proposal.id} {outlook(proposal, now_ms(), membership)}.")
+        note(f"{proposal.id} {outlook(proposal, host_time_ms(), membership)}.")
     while not proposal.decided:
         ends_ms, _ = deadline(proposal)
-        if now_ms() > ends_ms + DEADLINE_GRACE_MS:
+        if host_time_ms() > ends_ms + DEADLINE_GRACE_MS:
             raise UndecidedError(proposal.id, ends_ms)
         time.sleep(POLL_SECONDS)
         with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage

@@ -6,7 +6,6 @@ import asyncio
 import os
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ import typer
 from agent_consensus._discovery import dev_directory
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
+from replication._util.times import host_time_ms
 from replication.admin.enrollment.provision import configure, list_node_dirs, list_process_dirs
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
@@ -114,7 +114,7 @@ def dev(
         if is_new:  # All voters receive the same calls, so one recording is enough.
             configure(first.path, permits=replace(read_config(first.config).permits, record=True))
         watch = PolicyWatch(first.path)
-        started_ms = time.time_ns() // 1_000_000
+        started_ms = host_time_ms()
         options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, Finding, Severity, check_expiry
 from replication.api.messages import GetStatusListFileRequest
 from replication.cli.common.output import note
@@ -17,7 +18,7 @@ from replication.crypto.pki import identity_from_certificate
 from replication.crypto.roles import Role
 from replication.errors import NotFoundError, ReplicationError
 from replication.gate.gate import Gate
-from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store, now_ms
+from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store
 
 _SUBJECT = "enforcer"
 
@@ -46,7 +47,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         message = f"the enforcement point cannot request permits: {str(error).rstrip('.')}"
         yield Finding(Severity.CRITICAL, _SUBJECT, message, RENEWAL_ADVICE)
         return
-    yield from check_expiry(_SUBJECT, CertificateState.of(config), now_ms())
+    yield from check_expiry(_SUBJECT, CertificateState.of(config), host_time_ms())
     yield from _check_acceptance(config, nodes, seconds)
 
 

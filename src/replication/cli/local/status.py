@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -11,6 +10,7 @@ from dataclasses import replace
 from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
+from replication._util.times import host_time_ms
 from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
@@ -122,7 +122,7 @@ def _proven_epochs(client: Client, nodes: Sequence[str]) -> EpochChain | None:
 
 
 def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = host_time_ms()
     for executor in executors:
         activity = f"last polled {ago(executor.requested_ms, now_ms)}" if executor.requested_ms else "has never polled"
         yield f"executor {executor.id} {activity}"

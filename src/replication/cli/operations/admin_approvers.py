@@ -14,6 +14,7 @@ from replication._util.codec import MalformedError, decode, encode, normalize_te
 from replication._util.files import read_file, write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
+from replication._util.times import host_time_ms
 from replication.cli.common.key_file import KeyFile
 from replication.cli.common.options import (
     DirectoryOption,
@@ -24,7 +25,6 @@ from replication.cli.common.options import (
     load_trusted_genesis,
 )
 from replication.cli.common.output import CommandResult, confirm, table
-from replication.cli.common.views import now_ms
 from replication.cli.operations.admin_voters import propose_change
 from replication.client import Client
 from replication.crypto.keys import SigningKey
@@ -165,7 +165,7 @@ def add_device(
             key_file.cluster,
             key_file.approver.name,
             key_file.approver.sequence,
-            now_ms() + DEVICE_REQUEST_TTL_MS,
+            host_time_ms() + DEVICE_REQUEST_TTL_MS,
             signed_device,
         )
     )
@@ -199,7 +199,7 @@ def remove_device(
             key_file.cluster,
             key_file.approver.name,
             key_file.approver.sequence,
-            now_ms() + DEVICE_REQUEST_TTL_MS,
+            host_time_ms() + DEVICE_REQUEST_TTL_MS,
             removed_key,
         )
     )

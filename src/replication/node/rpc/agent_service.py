@@ -13,6 +13,7 @@ import msgspec
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_family, lineage, tree_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
 from replication.consensus.holds import HOLD_ACTIONS
@@ -21,7 +22,7 @@ from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc.status import field_error
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NoQuorumError, host_time_ms
+from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.node.runtime.quotas import READ_BATCH_SIZE
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.schema.records import evidence_text

@@ -21,7 +21,7 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
 from replication._util.codec import MalformedError, decode, digest_of, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
-from replication._util.times import host_time_ns
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import APPROVER, PERMIT
@@ -166,7 +166,7 @@ class ClientService:
             window_ms=rules.window_ms(request.action) if request.window_ms is None else request.window_ms,
             expiry_ms=rules.expiry_ms(request.action) if request.expiry_ms is None else request.expiry_ms,
             # Not before the newest block, in case this node's clock is behind the coordinator's.
-            created_ms=max(now_ms(), self._core.application.state.floor_ms),
+            created_ms=max(host_time_ms(), self._core.application.state.floor_ms),
             requested_by=requested_by,
             seen=seen,
             restriction=request.restriction,
@@ -186,7 +186,7 @@ class ClientService:
             return info  # The votes are usually in the same block.
         if not await self._await_decision(info.digest):
             # The request matched another voter's proposal, which was then withdrawn. Propose it again from this voter.
-            return await self._propose(self._core.with_current_time(proposal, now_ms()), disclosure, waits=True)
+            return await self._propose(self._core.with_current_time(proposal, host_time_ms()), disclosure, waits=True)
         return await self._proposal(outcome.proposal_id)
 
     async def _await_decision(self, digest: str) -> bool:
@@ -265,7 +265,9 @@ class ClientService:
             raise RequestRejectedError(
                 Reason.NOT_APPROVED, f"{proposal.id} is not decided yet, so it cannot have been executed"
             )
-        executed_ms = max(now_ms(), proposal.decided_ms)  # Despite clock skew, execution cannot precede the decision.
+        executed_ms = max(
+            host_time_ms(), proposal.decided_ms
+        )  # Despite clock skew, execution cannot precede the decision.
 
         def receipt(epoch: int) -> Receipt:
             return Receipt(
@@ -318,7 +320,7 @@ class ClientService:
         statement = cast("DeviceStatement", signed)
         # Anyone can generate a key, so this voter relays only statements that would take effect.
         outcome = await self._driver.read(
-            lambda store: check_device_statement(store.state.at(now_ms()), statement).outcome
+            lambda store: check_device_statement(store.state.at(host_time_ms()), statement).outcome
         )
         outcome = _accepted(outcome or await self._relay(statement))
         # Report entry 0 for every revocation. A voter that sees the revocation as a duplicate does not know its entry,
@@ -333,7 +335,7 @@ class ClientService:
     async def _request_stop(self, signed: _Submitted, record: RequestStop) -> messages.StatementInfo:
         """Propose a stop in an approver's name and from that approver's quota. All voters derive the same request."""
         self._require_enrolled(signed)
-        if problem := await self._driver.read(lambda store: _stale_stop_reason(store, record, now_ms())):
+        if problem := await self._driver.read(lambda store: _stale_stop_reason(store, record, host_time_ms())):
             raise field_error("statement", f"{problem}. Select Stop agent again.", RpcReason.INVALID_STATEMENT)
         request = messages.ProposeRequest(STOP_PREFIX + digest_of(record)[:32], QUARANTINE, record.agent)
         info = await self._propose_for(request, APPROVER + record.approver)
@@ -371,7 +373,7 @@ class ClientService:
             return await self._proposal(existing)
         state = self._core.application.state
         proposal, disclosure = grant_proposal(
-            grant, state, self._voter, request.request_id, request.salt, now_ms(), caller.identity.name
+            grant, state, self._voter, request.request_id, request.salt, host_time_ms(), caller.identity.name
         )
         return await self._propose(proposal, disclosure, waits=False)
 
@@ -409,7 +411,9 @@ class ClientService:
     async def list_grants(self, request: messages.ListGrantsRequest, _caller: Caller) -> messages.GrantPage:
         """Return a page of the grants in force."""
         items, next_cursor = await self._page(
-            request.after, request.page_size, lambda store, after, count: grants_after(store, now_ms(), after, count)
+            request.after,
+            request.page_size,
+            lambda store, after, count: grants_after(store, host_time_ms(), after, count),
         )
         return messages.GrantPage(items, next_cursor)
 
@@ -564,7 +568,7 @@ class ClientService:
         """Return one file of the status list."""
         identity = caller.identity
         if identity.role is Role.EXECUTOR and any(executor.id == identity.name for executor in self._epoch.executors):
-            self._requested_ms[identity.name] = now_ms()
+            self._requested_ms[identity.name] = host_time_ms()
         content = await self._status_list.file(request.name, request.if_none_match, request.wait_ms / 1000)
         if content is None:
             raise RequestRejectedError(
@@ -695,11 +699,6 @@ class ClientService:
             return await asyncio.to_thread(function)
 
 
-def now_ms() -> int:
-    """Return this host's wall-clock time in milliseconds since the Unix epoch."""
-    return host_time_ns() // 1_000_000
-
-
 def _seen(state: State, request: messages.ProposeRequest) -> int:
     """Return a release's `seen` field: the proposal number of the newest hold that the release may end.
 
@@ -731,7 +730,7 @@ def _identical_grant(store: Store, grant: messages.Grant) -> str:
     Raises:
         RequestRejectedError: The value is granted until another time. A second grant would survive a revocation.
     """
-    for info in grants_in_force(store, grant.agent, grant.tool, now_ms()):
+    for info in grants_in_force(store, grant.agent, grant.tool, host_time_ms()):
         if info.grant == grant:
             return info.proposal_id
         if info.grant.key == grant.key:

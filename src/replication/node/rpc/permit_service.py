@@ -22,6 +22,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_a
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
+from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.crypto.roles import Identity
@@ -41,7 +42,7 @@ from replication.node.core.restrictions import RestrictionLookup
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
 from replication.node.runtime.caller import Caller, Context, caller_of
-from replication.node.runtime.driver import Driver, host_time_ms
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import CALLER
 from replication.node.setup.active_policy import ActivePolicy

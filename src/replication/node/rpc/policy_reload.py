@@ -26,13 +26,14 @@ from msgspec import structs
 from replication._util.files import require_protected
 from replication._util.limits import truncate_text
 from replication._util.logs import set_log_level
+from replication._util.times import host_time_ms
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
 from replication.node.rpc.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NodeStoppingError, host_time_ms
+from replication.node.runtime.driver import Driver, NodeStoppingError
 from replication.node.runtime.quotas import create_node_task
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config

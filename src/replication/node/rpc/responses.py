@@ -14,6 +14,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import lineage
 from replication._util.codec import digest_of, encode
 from replication._util.limits import format_proposal_id, parse_proposal_id
+from replication._util.times import host_time_ms
 from replication._util.version import VERSION
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
@@ -315,7 +316,7 @@ def status(
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
     core = driver.core
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = host_time_ms()
     replica = core.replica
     state = core.application.state
     epoch = core.application.epoch

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import Raw
 
 from replication._util.ratelimit import RateLimiter
-from replication._util.times import host_time_ns, steady_ms
+from replication._util.times import host_time_ms, host_time_ns, steady_ms
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
@@ -673,8 +673,3 @@ class NodeClock:
         now_ms = (monotonic_ns + self._offset_ns) // 1_000_000
         self.lead_ms = now_ms - host_ns // 1_000_000
         return now_ms
-
-
-def host_time_ms() -> int:
-    """Return the host's time in milliseconds since the Unix epoch. Only this time is comparable with block time."""
-    return host_time_ns() // 1_000_000

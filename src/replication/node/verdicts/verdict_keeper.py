@@ -17,6 +17,7 @@ from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
 from replication._util.ratelimit import RateLimiter
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
@@ -25,7 +26,7 @@ from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS, State
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
-from replication.node.runtime.driver import Driver, host_time_ms
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.verdicts.permit_quotas import ProblemCounter

@@ -13,13 +13,14 @@ from collections.abc import Collection, Mapping
 from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import httpx2
 import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from replication._util.codec import unique_keys
 from replication._util.files import read_file
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.policy.engine import PolicyError
@@ -108,7 +109,7 @@ class Server:
         if len(content) > MAX_ANSWER_BYTES:
             raise ServerError(f"the server's answer has more than {MAX_ANSWER_BYTES} bytes")
         try:
-            return msgspec.convert(json.loads(content.decode(), object_pairs_hook=_without_duplicates), kind)
+            return msgspec.convert(json.loads(content.decode(), object_pairs_hook=unique_keys), kind)
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             raise ServerError("the server's answer does not have the format of policy.http.protocol") from error
 
@@ -124,10 +125,3 @@ async def _exchange(
         if not may_retry:
             raise ServerError(f"the connection to the server failed ({type(error).__name__})") from error
     return await _exchange(pool, url, body, headers, may_retry=False)
-
-
-def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    value = dict(pairs)
-    if len(value) != len(pairs):
-        raise ValueError("an object repeats a key")
-    return value

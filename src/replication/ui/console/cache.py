@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
 from replication.client import AsyncClient, ClusterOverview, merge
@@ -418,4 +419,4 @@ def _matches_epoch(status: messages.ClusterStatus, epoch: Epoch) -> bool:
 
 
 def _is_recent(call: ProposalInfo) -> bool:
-    return time.time_ns() // 1_000_000 - call.created_ms < KEEP_CALL_MS
+    return host_time_ms() - call.created_ms < KEEP_CALL_MS

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import THIS_CLIENT, Finding, Severity
 from replication.client import ClientConfig, Endpoint
 from replication.ui.console.cache import ConsoleCache
@@ -74,7 +75,7 @@ class Checkup:
             _log.exception("cannot examine the cluster")
             findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
         shown = for_viewers(findings, self._cache.voters, self._cache.health.down)
-        self._report = Report(shown, len(findings) - len(shown), time.time_ns() // 1_000_000)
+        self._report = Report(shown, len(findings) - len(shown), host_time_ms())
         self._ended = time.monotonic()
 
     def _config(self) -> ClientConfig:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hmac
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -18,6 +17,7 @@ from starlette.routing import Route
 
 from agent_consensus.formats.escape import Escaped, printable_json
 from replication._util.codec import encode
+from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import NotFoundError, ReplicationError, UsageError
@@ -237,7 +237,7 @@ class Console:
         """Render a page. Templates also receive `user`, `now_ms` and `path`, which is relative to the console."""
         shared = {
             "user": self.sign_in.user(request),
-            "now_ms": time.time_ns() // 1_000_000,
+            "now_ms": host_time_ms(),
             "path": request.url.path.removeprefix(self.base_path),
         }
         return HTMLResponse(self.templates.get_template(template).render(shared | context), status_code)

@@ -23,6 +23,7 @@ from starlette.routing import Route
 
 from replication._util.codec import CanonicalStruct, MalformedError, decode, encode, normalize_text_file, signing_input
 from replication._util.files import read_file, write_file
+from replication._util.times import host_time_ms
 from replication.api.messages import ApproverInfo, StatementInfo, SubmitStatementRequest
 from replication.crypto.keys import verify
 from replication.errors import OperatorError
@@ -211,7 +212,7 @@ class DeviceSignIn:
             self._cache.cluster,
             approver.name,
             approver.sequence,
-            int(time.time() * 1000) + DEVICE_REQUEST_TTL_MS,
+            host_time_ms() + DEVICE_REQUEST_TTL_MS,
         )
         device_request = self._directory.device_request(approver.name)
         if device_request and self._device_owner(

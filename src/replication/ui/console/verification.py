@@ -10,7 +10,6 @@ import asyncio
 import logging
 import os
 import sys
-import time
 from base64 import b64encode
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import aclosing, suppress
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import msgspec
 
 from replication._util.codec import MalformedError, decode, type_tag
+from replication._util.times import host_time_ms
 from replication.api.messages import AuditHead
 from replication.client import AsyncClient
 from replication.errors import ConflictError, OperatorError, ReplicationError, UnavailableError
@@ -119,7 +119,7 @@ class Verifier:
             if self.latest.source == source:
                 return
             raise ConflictError(f"The audit log of {self.latest.source} is being verified. Wait, or cancel that run.")
-        self.latest = Verification(source, _now_ms())
+        self.latest = Verification(source, host_time_ms())
         self._task = asyncio.create_task(self._run(self.latest, genesis, voters))
 
     async def cancel(self) -> None:
@@ -129,7 +129,7 @@ class Verifier:
         if task is not None and job is not None and task.cancel():
             await asyncio.wait([task])
             job.error = "The verification was canceled."
-            job.finished_ms = _now_ms()
+            job.finished_ms = host_time_ms()
 
     async def _run(self, job: Verification, genesis: Genesis, voters: Collection[str]) -> None:
         try:
@@ -140,7 +140,7 @@ class Verifier:
             _log.exception("the verification of the audit log failed")
             job.error = "The console had an internal error. See its log."
         finally:
-            job.finished_ms = _now_ms()
+            job.finished_ms = host_time_ms()
 
     async def _verify(self, job: Verification, genesis: Genesis, voters: Collection[str]) -> None:
         # The heads are read first, so that an export from an up-to-date node covers all of them.
@@ -244,7 +244,3 @@ async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _Re
     if process.returncode:
         raise OperatorError(f"The verifier exited with code {process.returncode}. Use acp audit export and acp verify.")
     return msgspec.json.decode(output, type=_Result)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

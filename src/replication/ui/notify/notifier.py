@@ -30,6 +30,7 @@ from typing import Any, Final
 import msgspec
 
 from replication._util.files import write_private
+from replication._util.times import host_time_ms
 from replication.api.messages import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
 from replication.consensus.approval import PERMIT
@@ -327,7 +328,7 @@ class Notifier:
         if snapshot is None:
             return []
         notifications = []
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = host_time_ms()
         for subject, proposal in snapshot.proposals.items():
             event = self._builder.next_event(
                 proposal, subject in snapshot.unconfirmed, service.sent.get(subject, ()), now_ms
@@ -345,7 +346,7 @@ class Notifier:
             await self._with_details(notification) for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ] + notifications[MAX_NOTIFICATIONS_PER_MESSAGE:]
         membership = None if self._snapshot is None else self._snapshot.membership
-        title, text = self._builder.message(detailed, membership, time.time_ns() // 1_000_000)
+        title, text = self._builder.message(detailed, membership, host_time_ms())
         subjects = [
             CLUSTER if notification.proposal is None else notification.proposal.id for notification in notifications
         ]

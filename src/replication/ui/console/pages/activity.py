@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +17,7 @@ from starlette.routing import Route
 
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import encode_name
-from replication._util.times import parse_time
+from replication._util.times import host_time_ms, parse_time
 from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.errors import ReplicationError, UsageError
 from replication.schema.permits import VerdictValue
@@ -112,7 +111,7 @@ def routes(console: Console) -> list[Route]:
 async def _page(console: Console, request: Request) -> Response:
     cursor = request.query_params.get("cursor", "")
     try:
-        query = parse_query(request.query_params, time.time_ns() // 1_000_000)
+        query = parse_query(request.query_params, host_time_ms())
         page, counts = await asyncio.gather(
             list_calls(console.client, query.selection, cursor=cursor, limit=PAGE_SIZE), _counts(console, query)
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -15,6 +14,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.times import host_time_ms
 from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE, PERMIT
@@ -97,7 +97,7 @@ async def _vote(console: Console, request: Request) -> Response:
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:
         # The grants come first, because a decided call offers none, and the user could not try again.
-        for grant in chosen_grants(proposal, form, time.time_ns() // 1_000_000) if is_grant else ():
+        for grant in chosen_grants(proposal, form, host_time_ms()) if is_grant else ():
             await _approve_grant(console, grant, user.voters, reason)
         await console.cache.submit_vote(proposal.id, ballot.voters, value, reason)
     elif not _is_repeated(console, user.voters, proposal, value):

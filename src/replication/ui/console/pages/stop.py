@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
@@ -13,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.codec import encode
+from replication._util.times import host_time_ms
 from replication.activity.voters import VoterPanel
 from replication.api.messages import GetSummaryRequest, ListHoldsRequest, ProposalInfo, VoteValue
 from replication.client import new_request_id
@@ -65,7 +65,7 @@ async def _choose(console: Console, agent: str, new_id: str = "") -> list[Propos
     for proposal_id in filter(None, {*pending[-MAX_READS:], new_id}):
         known[proposal_id] = await console.find_proposal(proposal_id)
     proposals = [item for item in known.values() if not item.decided]
-    joined = stop_to_join(proposals, console.cache.rules, time.time_ns() // 1_000_000) or known.get(new_id)
+    joined = stop_to_join(proposals, console.cache.rules, host_time_ms()) or known.get(new_id)
     if joined is None:
         return None
     if joined.target == agent and joined.is_stop and not joined.decided:
@@ -109,6 +109,6 @@ async def _records_to_sign(
     stops = await _choose(console, agent, new_id)
     if stops is None:
         seen = (await console.ask(GetSummaryRequest())).total_proposals
-        return RequestStop(cluster, user.name, agent, seen, time.time_ns() // 1_000_000 + DEVICE_REQUEST_TTL_MS)
+        return RequestStop(cluster, user.name, agent, seen, host_time_ms() + DEVICE_REQUEST_TTL_MS)
     unsigned = (stop for stop in stops if find_vote(stop, user.identity) is None)
     return [Approval(cluster, user.name, stop.digest, "approve", "", 0) for stop in unsigned]
