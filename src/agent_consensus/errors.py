@@ -149,6 +149,7 @@ class AlreadyResumedError(PermitError, reason="CALL_ALREADY_RESUMED"):
     """The tool call was approved, but another request has already resumed it and received the permit.
 
     End this run, and do not tell the model, which would repeat the call. The other run has the tool's result.
+    If the approval belongs to another replica whose pod is gone, check whether the tool ran.
     """
 
 

@@ -11,6 +11,7 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.support.pending_calls import new_agent
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
+from tests.support.replicas import running_replica
 
 from agent_consensus import Gate, PermitClient
 from replication.errors import AgentBlockedError, AlreadyResumedError, CallerError, PermitUnavailableError
@@ -105,6 +106,19 @@ class LifeCycleTests:
         with pytest.raises(AlreadyResumedError):
             first.step()  # The saved state is replayed.
         assert (first.paid, len(bank.permits().pending(first.name))) == ([2000], 1)
+
+    def test_run_resumed_at_another_replica_stays_paused_and_runs_once(self, bank: Cluster) -> None:
+        run = self.run(bank, 2000)
+        with running_replica(bank, run.name) as first, running_replica(bank, run.name) as second:
+            run.execute(PermitClient(first.address), None)
+            bank.settle()
+            with pytest.raises(PermitUnavailableError):
+                run.execute(PermitClient(second.address), None)
+            decide(bank, run.name)
+            with pytest.raises(AlreadyResumedError):
+                run.execute(PermitClient(second.address), None)
+            run.execute(PermitClient(first.address), None)
+        assert run.paid == [2000]
 
     def test_resume_of_withdrawn_call_tells_the_model_and_opens_no_review(self, bank: Cluster) -> None:
         run = self.run(bank, 2000)

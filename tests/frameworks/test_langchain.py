@@ -28,6 +28,7 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
+from tests.support.replicas import running_replica
 
 from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
@@ -128,6 +129,24 @@ def test_paused_run_after_restart_executes_call_once_and_only_after_approval(ban
     for _ in range(2):
         assert "__interrupt__" not in run.step(style)
         assert run.paid == [2000]
+
+
+def test_checkpoint_resumed_at_another_replica_stays_paused_and_runs_once(bank: Cluster) -> None:
+    run = Run(bank, "replicated", 2000)
+    saver = InMemorySaver()
+    model = scripted(run.message)
+    with running_replica(bank, run.agent) as one, running_replica(bank, run.agent) as two:
+        middleware = [PermitMiddleware(PermitClient(sidecar.address), run.agent) for sidecar in (one, two)]
+        first, second = (create_agent(model, run.tools, middleware=[item], checkpointer=saver) for item in middleware)
+        first.invoke(GO, run.config)
+        bank.settle()
+        with pytest.raises(PermitUnavailableError):
+            second.invoke(None, run.config)
+        run.decide()
+        with pytest.raises(AlreadyResumedError):
+            second.invoke(None, run.config)
+        first.invoke(None, run.config)
+    assert run.paid == [2000]
 
 
 def test_simultaneous_resumes_run_the_tool_once_and_open_no_second_review(bank: Cluster) -> None:

@@ -24,10 +24,20 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = ("crashes", "clocks ahead", "limits diverge", "grants", "connections", "operator takes slots", *WITH_EVERY_RPC)
+IN_CI = (
+    "crashes",
+    "clocks ahead",
+    "limits diverge",
+    "grants",
+    "connections",
+    "replicas",
+    "operator takes slots",
+    *WITH_EVERY_RPC,
+)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
+    "replicas": ("replicas: a step ran", "replicas: CALL_ALREADY_RESUMED"),
     "full volumes": ("volume: a node exited",),
     "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),

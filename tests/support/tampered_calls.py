@@ -11,7 +11,7 @@ from tests.support.ledger_builder import NONCE, LedgerBuilder
 
 from replication._util.codec import encode
 from replication.schema.permits import PermitRequest, withdrawal_hash
-from replication.schema.records import NO_EVIDENCE, Disclosure, Proposal
+from replication.schema.records import NO_EVIDENCE, Claim, Disclosure, Proposal
 
 Tampering = Callable[[LedgerBuilder, PermitRequest, Proposal], Proposal]
 
@@ -68,6 +68,7 @@ TAMPERINGS: dict[str, Tampering] = {
     "no evidence": with_fields(evidence=NO_EVIDENCE),
     "tool": with_call(tool="read"),
     "request time": with_call(requested_ms=2**46),
+    "claim": with_call(claim=Claim("a" * 32, "1" * 16)),
     "account": with_call(fixed_parts=2),
     "withdrawal hash": with_call(withdrawal=withdrawal_hash("mine")),
     "no withdrawal hash": with_call(withdrawal=""),

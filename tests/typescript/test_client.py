@@ -9,6 +9,7 @@ import pytest
 from tests.support.pending_calls import pending_evidence, pending_ids
 from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import Cluster, until
+from tests.support.replicas import running_replica
 from tests.support.sidecar import free_address
 from tests.support.transcript_policy import RecordingCluster
 from tests.typescript.project import Node, call
@@ -77,6 +78,17 @@ def test_pending_call_is_listed_resumed_and_withdrawn(node: Node, cluster: Clust
     assert (again["code"], again["proposalId"]) == ("PERMIT_PENDING", pending["proposalId"])
     assert node.result("calls.js", [call("withdraw", agent, listed)]) == [{}]
     until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
+
+
+def test_approved_key_runs_only_at_its_replica(project: Path, cluster: Cluster, agent: str) -> None:
+    calls = [call("permit", agent, LARGE, waitSeconds=0, idempotencyKey="order-1")]
+    with running_replica(cluster, agent) as one, running_replica(cluster, agent) as two:
+        first, second = (Node(project, sidecar.address) for sidecar in (one, two))
+        first.result("calls.js", calls)
+        approvers_decide(cluster, agent)
+        cluster.settle()
+        results = [node.result("calls.js", calls)[0].get("code", "ran") for node in (second, first)]
+    assert results == ["CALL_ALREADY_RESUMED", "ran"]
 
 
 def test_decision_reaches_another_process_and_two_resumes_run_once(node: Node, cluster: Cluster, agent: str) -> None:

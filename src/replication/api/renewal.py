@@ -351,6 +351,15 @@ def issuer_headers(service_account_token: str | None, error: type[OperatorError]
     return {**REQUEST_HEADERS, "Authorization": f"Bearer {token.decode('ascii')}"}
 
 
+def is_replica(directory: Path) -> bool:
+    """Return whether a directory joined with a service account token, so that other pods can have its name.
+
+    Raises:
+        RenewalError: The directory's record of its issuer is invalid.
+    """
+    return (directory / ISSUER_FILE).exists() and _read_issuer_file(directory).service_account_token is not None
+
+
 def _read_issuer_file(directory: Path) -> IssuerFile:
     file = directory / ISSUER_FILE
     try:  # An operator edits this file if the issuer moves, so any formatting is accepted.

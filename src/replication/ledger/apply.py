@@ -268,6 +268,8 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
     if proposal.action in HOLD_ACTIONS:
         state.proposed_holds[proposal.target] = (*state.proposed_holds.get(proposal.target, ()), digest)
     state.requests[proposal.request_id] = (*state.requests.get(proposal.request_id, ()), digest)
+    if proposal.claim is not None:
+        state.claims[proposal.claim.key] = (*state.claims.get(proposal.claim.key, ()), digest)
 
 
 def _count_open(state: State, item: OpenProposal, delta: int) -> None:
@@ -300,6 +302,8 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
     _count_open(state, item, -1)
     _remove_from(state.locks, quotas.lock_key(proposal), item.id)
     _remove_from(state.proposed_holds, proposal.target, tally.proposal)
+    if proposal.claim is not None:
+        _remove_from(state.claims, proposal.claim.key, tally.proposal)
     finished = FinishedProposal.from_tally(proposal, item.batch, item.entry, entry, tally)
     state.block.results[tally.proposal] = finished
     state.block.effects.decided.append(tally)

@@ -20,6 +20,8 @@ from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.permits import (
+    APPROVED_ELSEWHERE,
+    PENDING_ELSEWHERE,
     Permit,
     carried_proofs,
     carry,
@@ -27,7 +29,15 @@ from replication.schema.permits import (
     select_excerpts,
     withdrawal_hash,
 )
-from replication.schema.records import MAX_EXCERPTS_BYTES, Disclosure, PendingCall, Proposal, SaltedDigest, is_unopposed
+from replication.schema.records import (
+    MAX_EXCERPTS_BYTES,
+    Claim,
+    Disclosure,
+    PendingCall,
+    Proposal,
+    SaltedDigest,
+    is_unopposed,
+)
 from replication.schema.voting_rules import ClusterRules
 
 MAX_CALLS_PER_BATCH: Final = 8
@@ -71,6 +81,7 @@ def proposal_for(
         request.withdrawal,
         withdrawal_key,
         request.transcript,
+        request.claim,
     )
     window_ms, expiry_ms = epoch.rules.call_deadlines(is_automatic=call.is_automatic)
     proposal = Proposal(
@@ -161,6 +172,17 @@ def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, st
     """Return the keys of `used_slots` for a call: the cluster, its enforcement point and its account."""
     fixed_parts = 1 if proposal.call is None else proposal.call.fixed_parts
     return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
+
+
+def claim_error(state: State, claim: Claim) -> str:
+    """Return why a call belongs to another replica, or an empty string. `claim` is a result of `Claim.within`."""
+    approved = state.approved_claim(claim.key)
+    if approved is not None and approved.claim != claim:
+        return f"{APPROVED_ELSEWHERE} {approved.id}"
+    for digest in state.claims.get(claim.key, ()):
+        if state.open[digest].proposal.claim != claim:
+            return f"{PENDING_ELSEWHERE} {state.open[digest].id}"
+    return ""
 
 
 def find_call(state: State, request: str) -> OpenProposal | FinishedProposal | None:

@@ -58,7 +58,10 @@ class Reason(StrEnum):
     Only the enforcement point can withdraw a tool call. To stop the call, vote to reject it.
     """
     REQUEST_ID_REUSED = "REQUEST_ID_REUSED"
-    """The proposer already used the request ID for a proposal with different content. Use a new request ID."""
+    """The proposer already used the request ID for a proposal with different content. Use a new request ID.
+
+    For a tool call, another replica has submitted the same call.
+    """
     TARGET_LOCKED = "TARGET_LOCKED"
     """The client already has an open proposal on the target at this voter, and the voting rules lock targets.
 

@@ -26,6 +26,7 @@ from replication.schema.epochs import (
 )
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
+    Claim,
     CommittedBallot,
     CountedApproval,
     Entry,
@@ -171,6 +172,7 @@ class FinishedProposal(Struct, frozen=True):
         entry: The sequence number of the audit entry that contains the proposal.
         tally: The sequence number of the audit entry that contains the tally.
         votes: The vote values by voter ID.
+        claim: The `Proposal.claim`.
     """
 
     id: str
@@ -191,6 +193,7 @@ class FinishedProposal(Struct, frozen=True):
     votes: Mapping[str, str]
     approvals: Mapping[str, CountedApproval]
     receipts: tuple[RecordedReceipt, ...] = ()
+    claim: Claim | None = None
 
     @property
     def number(self) -> int:
@@ -233,6 +236,7 @@ class FinishedProposal(Struct, frozen=True):
             tally=entry.sequence,
             votes={voter: vote.value for voter, vote in tally.votes.items()},
             approvals=tally.approvals,
+            claim=proposal.claim,
         )
 
 
@@ -247,6 +251,10 @@ class History(Protocol):
         """Return the digests of the finished proposals that have the given request ID."""
         ...
 
+    def approved_claim(self, key: str) -> FinishedProposal | None:
+        """Return the most recently approved call whose claim has the given key, or None."""
+        ...
+
 
 class EmptyHistory:
     """A `History` without proposals, for replaying an audit log without checking commands."""
@@ -258,6 +266,10 @@ class EmptyHistory:
     def requested(self, _request_id: str) -> list[str]:
         """Return an empty list, because an empty history has no proposals."""
         return []
+
+    def approved_claim(self, _key: str) -> FinishedProposal | None:
+        """Return None, because an empty history has no proposals."""
+        return None
 
 
 @dataclass(slots=True)
@@ -432,6 +444,8 @@ class State:
     """The digests of the open quarantine, terminate and restrict proposals, by target."""
     requests: Annotated[dict[str, tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
     """The digests of the open proposals by request ID. Different proposers may use the same request ID."""
+    claims: Annotated[dict[str, tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The digests of the calls in review, by the key of their claim."""
 
     block: Annotated[BlockContext, FieldKind.PER_BLOCK] = field(default_factory=BlockContext)
     """The working data of the block at `height`."""
@@ -540,6 +554,14 @@ class State:
         """Return the open and finished proposals that have the given request ID."""
         digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))
         return [known for digest in digests if (known := self.known(digest)) is not None]
+
+    def approved_claim(self, key: str) -> FinishedProposal | None:
+        """Return a remembered, approved call whose claim has the given key, or None. All have the same replica."""
+        for result in self.block.results.values():
+            if result.claim is not None and result.claim.key == key and result.is_approved_call:
+                return result
+        approved = self.history.approved_claim(key)
+        return approved if approved is not None and self.remembers(approved) else None
 
     def blocking_hold(self, agent: str) -> Hold | None:
         """Return the strictest hold that keeps an agent from running, or None.

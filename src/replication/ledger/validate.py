@@ -18,7 +18,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys
+from replication.ledger.calls import claim_error, find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.grants import check_grant, check_revocation
 from replication.ledger.results import (
@@ -257,9 +257,12 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
     if state.time_ms > call.requested_ms + limit_ms:
         return _reject(Reason.CALL_TOO_OLD, f"the call was not proposed within {limit_ms / 1000:.0f} s")
     # A call that is already withdrawn never becomes pending, so it needs no slot.
-    if not call.withdrawal_key and (rejection := _check_slots(state, proposal)) is not None:
-        return rejection
-    return TAKES_EFFECT
+    if call.withdrawal_key:
+        return TAKES_EFFECT
+    # Two replicas can both have their verdicts before either call is committed.
+    if proposal.claim is not None and (error := claim_error(state, proposal.claim)):
+        return _defer(Reason.REQUEST_ID_REUSED, error)
+    return _check_slots(state, proposal) or TAKES_EFFECT
 
 
 def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:

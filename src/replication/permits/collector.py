@@ -8,12 +8,20 @@ from typing import Final
 from agent_consensus.calls import permit_error
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, decode
-from replication.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitUnavailableError
+from replication.errors import (
+    AlreadyResumedError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitUnavailableError,
+)
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
+    APPROVED_ELSEWHERE,
     CARRIED_VALUES,
     INVALID_CALL,
+    PENDING_ELSEWHERE,
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -164,7 +172,8 @@ class VerdictCollector:
         Raises:
             PermitDeniedError: The verdicts deny the tool call.
             InvalidToolCallError: The voters that found the call invalid rule out a quorum, so one of them is correct.
-            PermitUnavailableError: Too few voters gave a verdict.
+            PermitUnavailableError: Too few voters gave a verdict, or the call is pending at another replica.
+            AlreadyResumedError: The call was approved for another replica.
         """
         request = self.request
         if self.is_allowed or self.outcome in CARRIED_VALUES:
@@ -176,11 +185,19 @@ class VerdictCollector:
             return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts))
         # The model reads the message, and an unreachable node is not why a call is denied or invalid.
         if self.outcome == _DENY:
-            raise self._error(PermitDeniedError, self._denials)
+            raise self._error(self._kind_of_denial(), self._denials)
         if len(self._invalid) > self.voters.n - self._quorum:
             raise self._error(InvalidToolCallError, self._invalid)
         failures = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
         raise self._error(PermitUnavailableError, failures)
+
+    def _kind_of_denial(self) -> type[PermitError]:
+        """Return the class of the error. A model must not hear of another replica's call, which it would repeat."""
+        approved = sum(reason.startswith(APPROVED_ELSEWHERE) for reason in self._denials.values())
+        pending = sum(reason.startswith(PENDING_ELSEWHERE) for reason in self._denials.values())
+        if approved + pending <= self.voters.max_faulty:
+            return PermitDeniedError
+        return AlreadyResumedError if approved > self.voters.max_faulty else PermitUnavailableError
 
     def _error(self, kind: type[PermitError], causes: dict[str, str]) -> PermitError:
         request = self.request

@@ -15,6 +15,9 @@ requested ─┬─ allowed
 Each evaluation uses a new random nonce. An allowed or denied call leaves no state behind. A pending call is stored with
 its nonce (`permits.store`), so a retry is a lookup, even in another process. Once the call has been redeemed or
 withdrawn or has expired, a repeat is a new call, unless it comes from the same step of a run.
+
+Replicas share a name, but no store. Each therefore sends a `Claim` with a step's request, and the voters refuse a step
+that is in review or approved for another replica.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
 from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
-from replication._util.codec import MalformedError
+from replication._util.codec import MalformedError, digest_of
 from replication._util.limits import truncate_text
 from replication._util.times import host_time_ms
 from replication.api.messages import AgentPolicy, Decision
@@ -89,7 +92,7 @@ from replication.schema.permits import (
     summarize_reasons,
     withdrawal_hash,
 )
-from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON
+from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON, Claim
 from replication.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
@@ -102,6 +105,9 @@ CATCH_UP_SECONDS: Final = 3.0
 
 MAX_WITHDRAWAL_DELAY_SECONDS: Final = 10.0
 """The longest interval between two attempts to deliver a withdrawal."""
+
+SHUTDOWN_SECONDS: Final = 5.0
+"""The time that a replica has to withdraw its pending calls when it stops."""
 
 STORE_CHECK_SECONDS: Final = 1.0
 """The shortest interval between two integrity checks of the store."""
@@ -145,13 +151,14 @@ class PermitEnforcer:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
         gate: The gate that provides agent statuses and the current voters.
         console: The base URL of the approvers' console, for the links of pending calls.
+        is_replica: Whether other sidecars have the same name, and the directory ends with this sidecar's pod.
 
     Raises:
         OperatorError: The TLS certificate or key is missing or invalid.
         StorageError: The directory is not writable.
     """
 
-    def __init__(self, directory: str | Path, gate: Gate, *, console: str = "") -> None:
+    def __init__(self, directory: str | Path, gate: Gate, *, console: str = "", is_replica: bool = False) -> None:
         """Load the enforcer's TLS credentials, and open its store."""
         self._name, self._connections = self._connect(directory)
         self.gate = gate
@@ -161,6 +168,7 @@ class PermitEnforcer:
         self._approvals = Approvals(self._connections, gate.genesis)
         self._automatic = AutomaticCalls(self._approvals)
         self._store = self._open_store(directory)
+        self._replica = self._store.replica_id() if is_replica else ""
         self.pending = PendingCallFeed(self, self._store, console)
         # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
@@ -184,8 +192,10 @@ class PermitEnforcer:
         return CallStore(Path(directory) / STORE_FILE)
 
     async def close(self) -> None:
-        """Close the connections to the voters. Pending calls stay pending."""
+        """Close the connections to the voters. Pending calls stay pending, except those of a replica."""
         await self.pending.close()
+        if self._replica:
+            await self._withdraw_all()
         tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
         for task in tasks:
             task.cancel()
@@ -194,6 +204,17 @@ class PermitEnforcer:
         await self._approvals.close()
         await self._connections.close()
         self._store_thread.shutdown(wait=False)
+
+    async def _withdraw_all(self) -> None:
+        """Withdraw the undecided calls, which nobody could run, so that other replicas can request them again."""
+        for submitter in self._submitters.values():
+            submitter.cancel()
+        try:
+            async with asyncio.timeout(SHUTDOWN_SECONDS):
+                await asyncio.gather(*map(self._withdraw_stored, await self.in_store(self._store.undecided)))
+                await asyncio.gather(*self._withdrawals)
+        except (TimeoutError, StorageError):
+            logger.warning("some pending calls were not withdrawn. They stay in review until their deadlines")
 
     async def check_store(self) -> None:
         """Raise `StorageError` if the store is unusable. Callers share one check per `STORE_CHECK_SECONDS`."""
@@ -370,6 +391,7 @@ class PermitEnforcer:
                 "" if transcript is None else transcript.head,
                 Raw(call.request),
                 conversation_id(call.conversation),
+                self._claim(call),
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
@@ -383,6 +405,13 @@ class PermitEnforcer:
         return Evaluation(
             call, VerdictCollector(request, voters, newest_hold_height(status), transcript), withdrawal_key
         )
+
+    def _claim(self, call: ToolCall) -> Claim | None:
+        if not self._replica or not call.step:
+            return None
+        # The key outlives the erasure of the evidence, so it must not let anyone test a guess of the arguments.
+        key = digest_of((call.agent, call.tool, call.conversation, call.idempotency_key, call.step))
+        return Claim(key[:32], self._replica)
 
     def _require_running(self, call: ToolCall) -> GateResult:
         status = self.gate.check(call.agent)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import sqlite3
 import time
 from collections.abc import Collection, Iterator
@@ -62,6 +63,7 @@ SCHEMA: Final = (
     "CREATE INDEX IF NOT EXISTS calls_by_queue ON calls (queue) WHERE queue NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
     "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
+    "CREATE TABLE IF NOT EXISTS replica (id TEXT)",
 )
 
 
@@ -140,7 +142,7 @@ class StoredCall(Struct, frozen=True):
 class CallStore:
     """The SQLite file in which an enforcement point keeps the calls that went to approvers.
 
-    All processes with the same TLS certificate must share the file. Every method except `may_contain` blocks, and
+    All processes with the same cluster directory share the file. Every method except `may_contain` blocks, and
     raises `StorageError` if the file cannot be used.
 
     Record the use of an approval only after its time has passed on this host. Otherwise a later replacement of the file
@@ -155,6 +157,13 @@ class CallStore:
         """The version of the file for which `_keys` is complete."""
         with self._transaction():
             pass
+
+    def replica_id(self) -> str:
+        """Return the random ID that distinguishes this store from those of other replicas, also after a restart."""
+        with self._transaction() as database:
+            query = "INSERT INTO replica SELECT ? WHERE NOT EXISTS (SELECT id FROM replica)"
+            database.execute(query, (secrets.token_hex(8),))
+            return str(database.execute("SELECT id FROM replica").fetchone()[0])
 
     def may_contain(self, key: str) -> bool:
         """Return False if the store certainly has no call with this key. This takes one system call."""
@@ -209,6 +218,12 @@ class CallStore:
         with self._transaction() as database:
             rows = database.execute("SELECT call FROM calls WHERE queue = ? ORDER BY keep_until_ms", (account,))
             return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in rows]
+
+    def undecided(self) -> list[StoredCall]:
+        """Return the tool calls of all accounts that are in review, and then those that are queued."""
+        with self._transaction() as database:
+            query = "SELECT call FROM calls WHERE agent NOT NULL AND status = 'pending' ORDER BY queue NOT NULL"
+            return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in database.execute(query)]
 
     def open_calls(self, scope: Scope) -> list[OpenCall]:
         """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, the decided and the queued."""

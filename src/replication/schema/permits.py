@@ -52,6 +52,7 @@ from replication.schema.records import (
     MAX_REASON,
     CarriedValue,
     CarriedVerdict,
+    Claim,
     Excerpt,
     ExcerptDigest,
     Explanation,
@@ -88,6 +89,10 @@ _MASKED_FIELDS: Final = ("arguments", "context", "request")
 
 INVALID_CALL: Final = "invalid_call"
 """The start of the reason of the `error` verdict on a call that the policy cannot judge, and that no retry cures."""
+
+PENDING_ELSEWHERE: Final = "another replica waits for the review of this call in"
+APPROVED_ELSEWHERE: Final = "another replica may have run this call with the approval in"
+"""The starts of the reasons of the `deny` verdicts on a call that another replica has claimed."""
 
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
@@ -148,6 +153,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         transcript: The head of the conversation that led to the call (`schema.transcripts`), or an empty string.
         request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
+        claim: The claim of a replica to a call that can be resumed, or None.
     """
 
     cluster: Digest
@@ -164,6 +170,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     transcript: TranscriptHead = ""
     request: Raw = _EMPTY
     conversation: ConversationId = ""
+    claim: Claim | None = None
 
     def __post_init__(self) -> None:
         if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
@@ -613,6 +620,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         transcript=call.transcript,
         request=shown.request,
         conversation=shown.conversation,
+        claim=call.claim,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")

@@ -350,12 +350,28 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     grants: GrantNumbers = ()
 
 
+class Claim(CanonicalStruct, frozen=True):
+    """A replica's claim to be the only sidecar of its enforcement point that may run a call (PROTOCOL.md §17.9).
+
+    Attributes:
+        key: A digest that every replica computes for the call, in each resume of its run.
+        replica: The random ID of the sidecar's store of calls.
+    """
+
+    key: Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    replica: Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
+
+    def within(self, enforcer: str) -> Claim:
+        """Return the claim with a key that no other enforcement point can have."""
+        return Claim(digest_of((enforcer, self.key))[:32], self.replica)
+
+
 class PendingCall(CanonicalStruct, frozen=True):
     """The part of a `permit` proposal that ties it to one permit request, and that outlives the evidence.
 
     The proposal's `request_id` is the digest of the request, its `target` is the agent, and its `requested_by` is the
-    enforcement point. `tool`, `requested_ms`, `fixed_parts`, `withdrawal` and `transcript` are the request's fields
-    of those names.
+    enforcement point. `tool`, `requested_ms`, `fixed_parts`, `withdrawal`, `transcript` and `claim` are the request's
+    fields of those names.
 
     Attributes:
         verdicts: At least a commit quorum of verdicts on the request, by voter.
@@ -369,6 +385,7 @@ class PendingCall(CanonicalStruct, frozen=True):
     withdrawal: WithdrawalHash = ""
     withdrawal_key: WithdrawalKey = ""
     transcript: TranscriptHead = ""
+    claim: Claim | None = None
 
     @property
     def is_automatic(self) -> bool:
@@ -420,6 +437,13 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     def is_automatic_call(self) -> bool:
         """Whether the proposal is a tool call that needs no approver. See `PendingCall.is_automatic`."""
         return self.call is not None and self.call.is_automatic
+
+    @cached
+    def claim(self) -> Claim | None:
+        """The claim of a call in review, within its enforcement point. An automatic call is never resumed."""
+        if self.call is None or self.call.claim is None or self.is_automatic_call:
+            return None
+        return self.call.claim.within(self.requested_by)
 
     @property
     def is_stop(self) -> bool:

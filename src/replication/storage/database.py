@@ -63,6 +63,7 @@ from replication.schema.records import (
     Approval,
     AuditEventType,
     Block,
+    Claim,
     ClusterCreated,
     Commit,
     DeviceSigned,
@@ -120,12 +121,13 @@ CREATE INDEX by_type ON entries (event_type);
 CREATE INDEX block_of_entry ON blocks (first, height);
 CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL, request_id TEXT NOT NULL,
     action TEXT NOT NULL, target TEXT NOT NULL, entry INTEGER NOT NULL, tally INTEGER, status TEXT NOT NULL,
-    decision TEXT NOT NULL, reports TEXT NOT NULL, approved_ms INTEGER, archived INTEGER NOT NULL);
+    decision TEXT NOT NULL, reports TEXT NOT NULL, approved_ms INTEGER, archived INTEGER NOT NULL, claim TEXT);
 CREATE INDEX by_digest ON proposals (digest);
 CREATE INDEX requests ON proposals (request_id);
 CREATE INDEX by_status ON proposals (status, number);
 CREATE INDEX approved_calls ON proposals (tally) WHERE approved_ms IS NOT NULL;
 CREATE INDEX approved_calls_by_time ON proposals (approved_ms, tally) WHERE approved_ms IS NOT NULL;
+CREATE INDEX approved_claims ON proposals (claim, tally) WHERE approved_ms IS NOT NULL AND claim IS NOT NULL;
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
     item BLOB NOT NULL, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;
 CREATE INDEX status_list_by_proposal ON status_list (type, proposal);
@@ -138,7 +140,7 @@ CREATE TABLE checkpoint (height INTEGER NOT NULL, position INTEGER NOT NULL, lin
 CREATE TABLE hard_state (name TEXT PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL) WITHOUT ROWID;
 """
 
-INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 _READ_ERRORS: Final = (
     sqlite3.Error,
@@ -773,6 +775,15 @@ class Store:
         rows = self.query("SELECT digest FROM proposals WHERE request_id = ? AND tally IS NOT NULL", request_id)
         return self._cache(self._requests, request_id, [digest for (digest,) in rows])
 
+    def approved_claim(self, key: str) -> FinishedProposal | None:
+        """Return the most recently approved call whose claim has the given key, or None."""
+        query = (
+            "SELECT digest FROM proposals INDEXED BY approved_claims "
+            "WHERE claim = ? AND approved_ms IS NOT NULL AND tally < ? ORDER BY tally DESC LIMIT 1"
+        )
+        rows = self.query(query, key, self.state.size)
+        return self.finished(rows[0][0]) if rows else None
+
     def finished_at(self, digest: str, size: int) -> FinishedProposal | None:
         """Return a finished proposal as it was when the audit log had `size` entries, or None.
 
@@ -1134,7 +1145,12 @@ def decode_item(line: bytes) -> Item:
 def finished_row(finished: FinishedProposal, *, is_archived: bool = False) -> tuple[object, ...]:
     """Return the values of `INSERT_PROPOSAL` for a finished proposal."""
     subject = finished.digest, finished.request_id, finished.action, finished.target
-    return finished.number, *subject, finished.entry, *_outcome(finished), is_archived
+    return finished.number, *subject, finished.entry, *_outcome(finished), is_archived, claim_column(finished.claim)
+
+
+def claim_column(claim: Claim | None) -> str | None:
+    """Return the value by which the table of proposals finds a claim."""
+    return None if claim is None else claim.key
 
 
 def _outcome(finished: FinishedProposal) -> tuple[int, str, str, str, int | None]:
@@ -1146,7 +1162,7 @@ def _outcome(finished: FinishedProposal) -> tuple[int, str, str, str, int | None
 def _open_row(item: OpenProposal) -> tuple[object, ...]:
     proposal = item.proposal
     subject = proposal.digest, proposal.request_id, proposal.action, proposal.target
-    return item.number, *subject, item.entry, None, "open", "pending", "", None, False
+    return item.number, *subject, item.entry, None, "open", "pending", "", None, False, claim_column(proposal.claim)
 
 
 def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes]:

@@ -30,6 +30,7 @@ from replication.storage.database import (
     ROW_COLUMNS,
     Row,
     Store,
+    claim_column,
     epoch_proof,
     genesis_entry,
     genesis_header,
@@ -72,7 +73,8 @@ def scrub(store: Store) -> Iterator[int]:
 
 def _check_approval_time(store: Store, finished: FinishedProposal) -> None:
     expected = store.state.corrected_ms(finished.decided_ms, finished.tally) if finished.is_approved_call else None
-    if store.query("SELECT approved_ms FROM proposals WHERE number = ?", finished.number) != [(expected,)]:
+    rows = store.query("SELECT approved_ms, claim FROM proposals WHERE number = ?", finished.number)
+    if rows != [(expected, claim_column(finished.claim))]:
         raise ValueError(f"the index of approved calls does not match {finished.id}")
 
 
@@ -125,10 +127,11 @@ class _Scrubber:
             number = parse_proposal_id(entry.proposal_id)
             proposal = data.item
             rows = store.query(
-                "SELECT digest, request_id, action, target, entry FROM proposals WHERE number = ?",
+                "SELECT digest, request_id, action, target, entry, claim FROM proposals WHERE number = ?",
                 number,
             )
-            is_consistent = rows == [(proposal.digest, proposal.request_id, proposal.action, proposal.target, sequence)]
+            subject = proposal.digest, proposal.request_id, proposal.action, proposal.target
+            is_consistent = rows == [(*subject, sequence, claim_column(proposal.claim))]
             if isinstance(proposal.evidence, SaltedDigest):
                 self._check_disclosure(number, proposal.evidence, draft)
         elif isinstance(data, Tally):

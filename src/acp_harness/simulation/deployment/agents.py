@@ -56,18 +56,22 @@ Answer = Literal["approve", "reject"] | None
 
 
 class Sidecar:
-    """A process with an enforcer, its gate, and the follower that keeps the gate's status list fresh."""
+    """A process with an enforcer, its gate, and the follower that keeps the gate's status list fresh.
 
-    def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...]) -> None:
-        self.process = cluster.new_process(name)
-        self.config = cluster.enroll(Role.ENFORCER, name, agents)
+    With the name of a `pod`, the sidecar is one of the replicas that share `name`.
+    """
+
+    def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...], pod: str = "") -> None:
+        self.process = cluster.new_process(pod or name)
+        self.config = cluster.enroll(Role.ENFORCER, name, agents, pod)
         self._genesis = cluster.genesis
-        self._home = cluster.home(name)
+        self._home = cluster.home(pod or name)
+        self._is_replica = bool(pod)
         self.start()
 
     def start(self) -> None:
         self.gate = Gate(self._genesis, self._home / "gate")
-        self.enforcer = self.process.execute(lambda: PermitEnforcer(self._home, self.gate))
+        self.enforcer = self.process.execute(lambda: PermitEnforcer(self._home, self.gate, is_replica=self._is_replica))
         self.process.start(Follower(self._genesis, self._home / "gate", self.config).run())
 
 

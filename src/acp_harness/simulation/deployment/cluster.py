@@ -284,9 +284,9 @@ class Cluster:
         endpoints = tuple(map(config.endpoint_of, voters))
         return replace(config, endpoints=endpoints, discover_voters=False, prefer_sockets=True)
 
-    def enroll(self, role: Role, name: str, agents: tuple[str, ...] = ()) -> ClientConfig:
-        """Issue a TLS certificate, write it to the directory `home(name)`, and return its settings."""
-        home = self.home(name)
+    def enroll(self, role: Role, name: str, agents: tuple[str, ...] = (), pod: str = "") -> ClientConfig:
+        """Issue a TLS certificate, write it to the directory `home(pod or name)`, and return its settings."""
+        home = self.home(pod or name)
         certificate, key = load_ca(self.directory).issue(Identity(self.genesis.cluster, role, name, agents))
         for folder in ("ca", "clients"):
             (home / folder).mkdir(parents=True)

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from unittest.mock import patch
 
-from acp_harness.simulation.deployment import connections, grants, limits
+from acp_harness.simulation.deployment import connections, grants, limits, replicas
 from acp_harness.simulation.deployment.agents import Agents
 from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
 from acp_harness.simulation.deployment.cluster import CREDITS, RULES, VOTERS, Cluster, NodeHost
@@ -258,6 +258,7 @@ PLANS: Final = {
     "limits shuffled": Plan(limits.shuffle_open_calls, has_faulty_voter=True),
     "grants": Plan(grants.attack, has_faulty_voter=True),
     "connections": Plan(connections.attack, has_faulty_voter=True),
+    "replicas": Plan(replicas.resume_everywhere),
     **dict(_attack_plans()),
 }
 """Every plan, by name. The role `node` is a node's TLS certificate without the voter's key."""

@@ -219,6 +219,7 @@ def _nodes(directory: Path | None) -> ClientConfig:
 
 
 def _enforcer(directory: Path | None, gate: Gate, console: str) -> PermitEnforcer:
+    from replication.api.renewal import is_replica
     from replication.permits.enforcer import PermitEnforcer
 
     if directory is None or not (directory / "clients" / "enforcer.crt").exists():
@@ -226,7 +227,7 @@ def _enforcer(directory: Path | None, gate: Gate, console: str) -> PermitEnforce
             "Permits need an enforcer certificate, and --dir has no clients/enforcer.crt. Create one with acp admin "
             "enroll, or specify --gate-only to serve status checks without permits."
         )
-    return PermitEnforcer(directory, gate, console=console.rstrip("/"))
+    return PermitEnforcer(directory, gate, console=console.rstrip("/"), is_replica=is_replica(directory))
 
 
 def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: TokenStore | None) -> None:

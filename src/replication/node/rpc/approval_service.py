@@ -236,7 +236,7 @@ class ApprovalService:
 
     def _not_proposed(self, outcome: Outcome) -> ApprovalStatus:
         """Return the status of a call whose proposal the ledger rejects."""
-        if outcome.reason in (Reason.CALL_TOO_OLD, Reason.AGENT_BLOCKED):
+        if outcome.reason in (Reason.CALL_TOO_OLD, Reason.AGENT_BLOCKED, Reason.REQUEST_ID_REUSED):
             return self._ended(outcome.message)
         return _queued(outcome.message)
 

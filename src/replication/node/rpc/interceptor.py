@@ -122,7 +122,14 @@ class _Slots:
     It enforces a `ConcurrencyQuota` both per caller and across all clients.
     """
 
-    def __init__(self, kind: str, reason: RpcReason, share: ConcurrencyQuota) -> None:
+    def __init__(
+        self,
+        kind: str,
+        reason: RpcReason,
+        share: ConcurrencyQuota,
+        advice: str = "Wait for pending responses, or use another node.",
+    ) -> None:
+        self._advice = advice
         self._kind = kind
         self._reason = reason
         self._share = share
@@ -144,7 +151,7 @@ class _Slots:
                 self._reason,
                 (
                     f"Too many concurrent {self._kind} on this node: {in_use} from {caller.identity.name}, and "
-                    f"{self._total} from all clients. Wait for pending responses, or use another node."
+                    f"{self._total} from all clients. {self._advice}"
                 ),
             )
         self._counts[account] += 1
@@ -190,6 +197,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
         self._calls = _Slots("calls", RpcReason.TOO_MANY_CALLS, quotas.CALLS)
         self._streams = _Slots("streams", RpcReason.TOO_MANY_STREAMS, quotas.STREAMS)
+        self._permit_streams = _Slots(
+            "sidecars", RpcReason.TOO_MANY_STREAMS, quotas.PERMIT_STREAMS, "Run fewer replicas under this name."
+        )
         self._cpu_limiter = quotas.CpuLimiter()
         self._abandoned = RateLimiter(quotas.ABANDONED_PER_SECOND, quotas.ABANDONED_BURST)
         self._rejections = RateLimiter(
@@ -308,7 +318,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             RequestRejectedError: A quota is exceeded, the method is unknown, or the caller may not call the method.
         """
         caller = self._identify(method, context)
-        self._calls.take(caller, context)
+        is_sidecar = method == REQUEST_PERMITS_PATH and caller.identity.role in ENFORCERS
+        (self._permit_streams if is_sidecar else self._calls).take(caller, context)
         if not caller.is_local:
             self.callers[context.peer()] = caller
         account = Account(caller.account, cpu=self._cpu_limiter, is_voter=bool(caller.voter_key))
@@ -322,7 +333,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         _require_role(caller, method)
         if method in RESTRICTED_METHODS:
             self._pinned_keys.require(caller)
-        if stream:
+        if stream and not is_sidecar:
             self._streams.take(caller, context)
         return caller
 
@@ -416,8 +427,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
     async def _counted(self, requests: AsyncIterator[Any], peer: str) -> AsyncIterator[Any]:
         async for request in requests:
-            self._consume(peer, _size(request))
-            yield request
+            try:
+                yield request  # The handler can hold the request while its caller is over a quota.
+            finally:
+                self._consume(peer, _size(request))
 
     def _consume(self, peer: str, size: int) -> None:
         if peer in self.callers:

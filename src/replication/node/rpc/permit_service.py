@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import chain, repeat
@@ -26,6 +26,7 @@ from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.crypto.roles import Identity
+from replication.ledger.calls import claim_error
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.dry_run import audit_log_usage, limit_refusals, refusals
@@ -92,8 +93,8 @@ INLINE_SECONDS: Final = 0.01
 MESSAGE_MS: Final = 0.1
 """The CPU time that gRPC spends on one message."""
 
-MIN_CHARGE_MS: Final = 2.0
-"""The CPU time that a stream accumulates before its enforcement point is charged, which keeps the accounting cheap."""
+STREAM_MS: Final = 2.0
+"""The CPU time that is charged for opening and closing a stream."""
 
 FREE_SECONDS: Final = 0.0002
 """The CPU time per message that an account's parsing or inline rules may take without a charge."""
@@ -133,7 +134,6 @@ class _Stream:
         queued: The requests that are waiting for a transcript or for the policy, or are being evaluated.
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
-        cpu_ms: The CPU time that has not been charged to the owner yet.
     """
 
     owner: str
@@ -146,9 +146,6 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     unanswered_bytes: int = 0
-    # The CPU time that is not yet charged to the owner's quota. The initial value makes the node check that quota
-    # before it reads the first message, so a caller cannot escape throttling by opening a new stream.
-    cpu_ms: float = MIN_CHARGE_MS
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -390,25 +387,33 @@ class PermitService:
         stream.ready.clear()
         stream.transcripts.close()
         stream.quota.answered(stream.unanswered_bytes)
-        self._enforcer_ms.reserve(stream.owner, time.monotonic(), stream.cpu_ms)
+        self._charge(stream, STREAM_MS)
 
     async def _receive(self, stream: _Stream, messages: AsyncIterator[bytes]) -> bool:
         """Read one message once the stream's owner is within its quotas. Return False if the stream has ended."""
-        if stream.cpu_ms >= MIN_CHARGE_MS:
-            pause = self._enforcer_ms.reserve(stream.owner, time.monotonic(), stream.cpu_ms)
-            stream.cpu_ms = 0.0
-            if pause:
-                await asyncio.sleep(pause)
-        await stream.quota.wait_for_room()
+        await self._wait_for_quotas(stream)
         message = await anext(messages, None)
         if message is None:
             return False
-        started = time.thread_time()
-        try:
-            self._submit(stream, message, started + INLINE_SECONDS)
-        finally:
-            stream.cpu_ms += 1000 * (time.thread_time() - started) + MESSAGE_MS
+        _require_size(message)
+        # The streams of many replicas can all have passed the first check, and then receive their messages together.
+        async with stream.quota.turn:
+            await self._wait_for_quotas(stream)
+            started = time.thread_time()
+            try:
+                self._submit(stream, message, started + INLINE_SECONDS)
+            finally:
+                self._charge(stream, 1000 * (time.thread_time() - started) + MESSAGE_MS)
         return True
+
+    async def _wait_for_quotas(self, stream: _Stream) -> None:
+        if pause := self._charge(stream, 0):
+            await asyncio.sleep(pause)
+        await stream.quota.wait_for_room()
+
+    def _charge(self, stream: _Stream, cpu_ms: float) -> float:
+        """Charge a stream's owner for CPU time, and return the seconds for which the owner must pause."""
+        return self._enforcer_ms.reserve(stream.owner, time.monotonic(), cpu_ms)
 
     # ------------------------------------------------------------------------------------------------------- evaluation
 
@@ -665,11 +670,16 @@ class PermitService:
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
         signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts)))
-        stream.cpu_ms += 1000 * (time.thread_time() - started)
+        self._charge(stream, 1000 * (time.thread_time() - started))
         return signed
 
     def _with_state(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Evaluation | Judgment:
-        """Apply what the policy cannot know to its evaluation: the grants, and the current totals of the limits."""
+        """Apply what the policy cannot know to its evaluation: the claims, the grants, and the limits' totals."""
+        if request.claim is not None and is_due_to_policy(outcome):
+            claim = request.claim.within(request.enforcer)
+            for state in reversed(self._states):
+                if reason := claim_error(state, claim):
+                    return Judgment(VerdictValue.DENY, reason)
         if not isinstance(outcome, Evaluation):
             return outcome
         outcome = self._core.grants.apply(self._states, request, outcome, now_ms)
@@ -866,15 +876,18 @@ def _size_of(request: PermitRequest) -> int:
     return len(request.line) + len(request.secrets) + logged_bytes + REQUEST_OVERHEAD_BYTES
 
 
+def _require_size(message: bytes) -> None:
+    if len(message) > MAX_BATCH_BYTES:
+        raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
+
+
 def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart]]:
     """Decode a message from an enforcement point, without parsing arguments or transcript entries."""
-    requests = None
-    if len(message) <= MAX_BATCH_BYTES:
-        with suppress(DecodeError):
-            decoded = RequestPermitsRequest.FromString(message)
-            requests = list(map(read_envelope, decoded.requests, chain(decoded.secrets, repeat(""))))
-    if requests is None:
-        raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
+    try:
+        decoded = RequestPermitsRequest.FromString(message)
+    except DecodeError:
+        raise field_error("requests", "must be sent in a RequestPermitsRequest") from None
+    requests = list(map(read_envelope, decoded.requests, chain(decoded.secrets, repeat(""))))
     for request in requests:
         if request.enforcer != enforcer:
             raise RequestRejectedError(

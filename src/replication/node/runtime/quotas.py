@@ -11,7 +11,7 @@ wait or are rejected without affecting other callers.
 | Buffers of all connections | `MemorySizes.buffer_bytes` | The largest callers are disconnected (`rpc.eviction`) |
 | Abandoned calls | `ABANDONED_PER_SECOND` | The caller's connections are closed |
 | Concurrent calls | `CALLS` | TOO_MANY_CALLS |
-| Concurrent streams | `STREAMS` | TOO_MANY_STREAMS |
+| Concurrent streams | `STREAMS`, `PERMIT_STREAMS` | TOO_MANY_STREAMS |
 | Incoming requests | `MAX_CONCURRENT_RECEIVES`, `RECEIVE_SECONDS` | Further requests stay unread |
 | Unread responses | `UNREAD_BYTES` | Further reads wait (`ReadScheduler`) |
 | Database read time | Fair queuing in slices of `READ_SLICE_NS` | Further reads wait (`ReadScheduler`) |
@@ -86,6 +86,12 @@ ABANDONED_BURST: Final = 1000
 
 STREAMS: Final = ConcurrencyQuota(per_client=8, guaranteed=2, total=128, per_voter=8)
 """The limits on concurrent response streams, such as watches and exports. Each stream buffers one or two messages."""
+
+PERMIT_STREAMS: Final = ConcurrencyQuota(per_client=128, guaranteed=8, total=2048, per_voter=0)
+"""The limits on permit streams, of which each sidecar keeps one open. They count toward no other limit.
+
+One client's limit fits 100 replicas during a rolling update. The total exceeds the sidecars that can connect to a node.
+"""
 
 MAX_CONCURRENT_RECEIVES: Final = 4
 """The number of requests that the node reads from one caller at a time. A request can be large and arrive slowly."""

@@ -118,6 +118,7 @@ class EnforcerQuota(Generic[Key]):
     Attributes:
         queued_bytes: The size of the requests that are waiting for the policy or being evaluated.
         unanswered_bytes: The size of all requests that were received and have no verdict yet.
+        turn: The lock with which the streams wait, in order, until the enforcement point is within its quotas.
     """
 
     def __init__(self, pool: RequestPool[Key]) -> None:
@@ -126,6 +127,7 @@ class EnforcerQuota(Generic[Key]):
         self.unanswered_bytes = 0
         self._accounts: dict[str, _Account[Key]] = {}
         self._has_room = asyncio.Event()
+        self.turn = asyncio.Lock()
 
     async def wait_for_room(self) -> None:
         """Wait until another message may be read."""
