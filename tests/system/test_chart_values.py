@@ -51,6 +51,7 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "serviceAccount": {"create": False, "name": "a", "annotations": {"a": "b"}}}, "annotations"),
     ({**TRIAL, "serviceAccount": {"create": False, "name": "acp-issuer"}}, "issuer.serviceAccount.name"),
     ({**TRIAL, "issuer": {"serviceAccount": {"create": False, "name": "default"}}}, "issuer.serviceAccount.name"),
+    ({**TRIAL, "issuer": {"serviceAccount": {"create": False, "name": "acp-discovery"}}}, "acp-discovery"),
     ({**TRIAL, "podSecurityContext": {"fsGroupChangePolicy": "Always"}}, "fsGroupChangePolicy"),
     ({**TRIAL, "podSecurityContext": {"fsGroup": 65534}}, "podSecurityContext.fsGroup"),
     ({**TRIAL, "containerSecurityContext": {"runAsUser": 2000}}, "podSecurityContext.fsGroup"),

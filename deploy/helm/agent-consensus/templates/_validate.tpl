@@ -91,7 +91,7 @@
   {{- end }}
 {{- end }}
 {{- $issuer := include "acp.serviceAccountName" (dict "root" . "component" "issuer") }}
-{{- $shared := list "default" (include "acp.serviceAccountName" (dict "root" . "component" "")) }}
+{{- $shared := list "default" (print .Release.Name "-discovery") (include "acp.serviceAccountName" (dict "root" . "component" "")) }}
 {{- if and (include "acp.hasIssuer" .) (has $issuer $shared) }}
   {{- fail (printf "issuer.serviceAccount.name is %s, which other pods use too. That account can read the root CA, so give the issuer its own." $issuer) }}
 {{- end }}
