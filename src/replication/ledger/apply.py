@@ -87,7 +87,7 @@ def apply_entry(state: State, entry: Entry) -> None:
         for index, proposal_id in enumerate(data.proposals):
             digest = data.ballot.votes[index].proposal
             if proposal_id and digest in state.open:  # A restored state has no finished proposals in memory.
-                recorded = RecordedVote(data.ballot, index, entry.sequence)
+                recorded = RecordedVote(data.ballot.inclusion_proof(index), entry.sequence)
                 state.writable(digest).count(recorded, is_faulty=data.ballot.signer in state.faulty)
                 state.block.touched[digest] = None
     elif isinstance(data, Tally):

@@ -30,8 +30,8 @@ from replication.schema.records import (
     CommittedBallot,
     CountedApproval,
     Entry,
+    InclusionProof,
     Proposal,
-    SignedBallot,
     Tally,
     TallyCause,
     Vote,
@@ -57,18 +57,21 @@ Payer = tuple[str, ...]
 
 
 class RecordedVote(Struct, frozen=True):
-    """A reference to a committed vote.
+    """A committed vote with its signature, and the sequence number of its ballot's audit entry.
 
-    It consists of the ballot, the vote's index in the ballot, and the sequence number of the ballot's audit entry.
+    The state does not keep the ballot, which a faulty voter can fill with votes that do not count.
     """
 
-    ballot: SignedBallot
-    index: int
+    proof: InclusionProof[Vote]
     entry: int
 
     @property
     def vote(self) -> Vote:
-        return self.ballot.votes[self.index]
+        return self.proof.item
+
+    @property
+    def voter(self) -> str:
+        return self.proof.signed.signer
 
 
 @dataclass(slots=True)
@@ -114,7 +117,7 @@ class OpenProposal:
 
     def count(self, recorded: RecordedVote, *, is_faulty: bool) -> None:
         """Count a vote, replacing the voter's earlier vote. A faulty voter's vote counts as an abstention (§17.4)."""
-        voter = recorded.ballot.signer
+        voter = recorded.voter
         self.votes[voter] = recorded
         self.poll.cast(voter, VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value])
 

@@ -365,11 +365,11 @@ def _check_conflicting_vote(state: State, item: OpenProposal, last: RecordedVote
 
     A voter can change its vote only by using a higher revision number.
     """
-    voter = last.ballot.signer
+    voter = last.voter
     message = f"voter {voter} already voted {last.vote.value} on {item.id}"
     # §12: only votes from the same epoch prove equivocation. A correct voter that lost its disk may vote differently
     # after it rejoins.
-    is_equivocation = vote.slot == last.vote.slot and last.ballot.record.epoch == state.epoch.number
+    is_equivocation = vote.slot == last.vote.slot and last.proof.signed.record.epoch == state.epoch.number
     is_new_proof = is_equivocation and voter not in state.faulty
     outcome = refused(Reason.ALREADY_VOTED, message, item.id, last.entry)
     return CheckResult(outcome, final=True, contradicts=last if is_new_proof else None)

@@ -28,6 +28,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, TypeGuard, TypeVar, overload
 
 from msgspec import Meta, Raw
+from msgspec.structs import force_setattr
 
 from agent_consensus.formats.names import MAX_PARTS
 from agent_consensus.formats.tools import MAX_TOOL_LENGTH
@@ -139,6 +140,10 @@ class Inline(TaggedStruct, frozen=True, tag="inline"):
     """
 
     text: Raw
+
+    def __post_init__(self) -> None:
+        # A decoded `Raw` is a view, which would keep the proposal's whole batch in memory.
+        force_setattr(self, "text", self.text.copy())
 
 
 NO_EVIDENCE: Final = Inline(Raw(b"{}"))
@@ -960,6 +965,10 @@ class _SignedItems(TaggedStruct, frozen=True, tag="signeditems"):
     def _tree(self) -> Tree:
         return _tree(self.items)
 
+    @cached
+    def _paths(self) -> list[tuple[str, ...]]:
+        return self._tree.hex_paths()
+
     @property
     def matches_root(self) -> bool:
         """Whether the items match the Merkle root and the item count that were signed."""
@@ -967,8 +976,7 @@ class _SignedItems(TaggedStruct, frozen=True, tag="signeditems"):
 
     def inclusion_proof(self, index: int) -> InclusionProof[Any]:
         """Return the item at `index`, with a Merkle proof that it belongs to this batch or ballot."""
-        path = tuple(node.hex() for node in self._tree.path(index))
-        return InclusionProof(self.items[index], index, path, self.statement)
+        return InclusionProof(self.items[index], index, self._paths[index], self.statement)
 
 
 class SignedBatch(_SignedItems, frozen=True, tag="signedbatch"):

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import gc
+import tracemalloc
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Annotated, Any
 
 import pytest
+from msgspec import structs
 from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder, sample_ledger
 
 from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
 from replication.ledger.state import BlockContext, FieldKind, State, declared_fields
 from replication.schema.epochs import Remove
+from replication.schema.records import NO_EVIDENCE, Vote
 from replication.storage.database import Snapshot, Store
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -100,3 +104,24 @@ def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: p
     for name in names_of(FieldKind.OPEN_PROPOSALS):
         assert getattr(running, name), f"extend this test so that it fills State.{name}"
         assert name == "open" or getattr(restarted, name) == getattr(running, name), name
+
+
+def test_open_proposal_with_padded_commands_keeps_no_padding_in_memory() -> None:
+    builder = LedgerBuilder()
+    proposal = structs.replace(builder.proposal(by="m4"), evidence=NO_EVIDENCE)
+    too_old = structs.replace(proposal, target="x" * 256, created_ms=0)
+    uncounted = (Vote(f"{number:064x}", "approve", "x" * 900) for number in range(200))
+    batch = builder.batch(proposal, *[too_old] * 255)
+    ballot = builder.ballot("m4", Vote(proposal.digest, "approve"), *uncounted)
+    tracemalloc.start()
+    try:
+        item = builder.block(batch, ballot).state.open[proposal.digest]
+        assert list(item.votes) == ["m4"]
+        del builder
+        gc.collect()
+        with_item, _ = tracemalloc.get_traced_memory()
+        del item
+        gc.collect()
+        assert 0 < with_item - tracemalloc.get_traced_memory()[0] < 16 * 1024
+    finally:
+        tracemalloc.stop()

@@ -83,7 +83,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
                 _copy_into(messages.HoldInfo, hold) for hold in every_hold if not hold.is_ended_by(record)
             )
     if item is not None:
-        details["votes"] = tuple(_vote(vote.ballot, vote.entry, record.digest) for vote in item.votes.values())
+        details["votes"] = tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in item.votes.values())
         details["approvals"] = _approvals(store, item.approvals)
         details["missing"] = tuple(
             messages.UnmetCondition(shortfall.condition, shortfall.count, shortfall.voters)
@@ -415,9 +415,12 @@ def _data(audit_entry: Entry | None, kind: type[T]) -> T:
 
 def _vote(ballot: SignedBallot, entry: int, digest: str) -> messages.VoteInfo:
     votes: tuple[Vote, ...] = ballot.votes
-    vote = next(vote for vote in votes if vote.proposal == digest)
+    return _vote_info(ballot.signer, next(vote for vote in votes if vote.proposal == digest), entry)
+
+
+def _vote_info(voter: str, vote: Vote, entry: int) -> messages.VoteInfo:
     value = VoteValue(vote.value)
-    return messages.VoteInfo(ballot.signer, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by)
+    return messages.VoteInfo(voter, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by)
 
 
 def _approvals(store: Store, counted: Mapping[str, CountedApproval]) -> tuple[messages.ApprovalInfo, ...]:
