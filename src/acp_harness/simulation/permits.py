@@ -139,7 +139,6 @@ class SimulatedEnforcer:
         def count_denial(request: PermitRequest, _: Evaluation) -> None:
             core.quarantine.denied(core.application.state, request, ("paths",), host.local_ms())
 
-        core.quarantine.authorize(ENFORCER_NAME, self.agents)
         holds = partial(hold_reason, core)
         evaluator = PermitEvaluator(host.voter, self._cluster, holds, RestrictionLookup(core), count_denial)
         evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)

@@ -55,11 +55,9 @@ class Voter:
         self._numbers = count()
         self.restart()
 
-    def restart(self, policy: PolicySet | None = POLICY, *, reconnects: bool = True) -> None:
+    def restart(self, policy: PolicySet | None = POLICY) -> None:
         self.policy = QuarantinePolicy("m2", policy, f"run-{next(self._numbers)}", filter(None, self.disk.values()))
         self.policy.start(self.builder.application.state, self.builder.now_ms)
-        if reconnects:
-            self.policy.authorize("gateway", ["*"])
 
     def request(self, agent: str = "agent-7", **overrides: Any) -> PermitRequest:
         arguments = Raw(encode({"secret-argument": next(self._numbers)}))
@@ -191,24 +189,17 @@ def test_each_agent_has_the_threshold_and_window_of_its_file(voter: Voter) -> No
     assert voter.proposes() == {("quarantine", "strict")}
 
 
-@pytest.mark.parametrize(("scope", "fixed_parts"), [(["team/a"], 1), (["*"], 2)])
-def test_count_stays_within_tls_certificate_and_account(voter: Voter, scope: list[str], fixed_parts: int) -> None:
-    voter.policy.authorize("gateway", scope)
+def test_denied_calls_accrue_to_the_fixed_name_and_to_no_parent(voter: Voter) -> None:
     for number in range(3):
-        voter.denies(1, f"team/a/{number}", fixed_parts=fixed_parts)
+        voter.denies(1, f"team/a/{number}", fixed_parts=2)
     assert voter.proposes() == {("quarantine", "team/a")}
 
 
-@pytest.mark.parametrize("scope", [None, ["other"]])
-def test_call_marked_while_its_tls_certificate_is_unknown_accrues_to_no_parent(
-    voter: Voter, scope: list[str] | None
-) -> None:
+def test_calls_marked_after_a_restart_accrue_to_the_fixed_name_and_to_no_parent(voter: Voter) -> None:
     builder = voter.builder
-    calls = [builder.pending_call(builder.reviewed(voter.request("team/a"))) for _ in range(3)]
+    calls = [builder.pending_call(voter.request(f"team/a/{number}", fixed_parts=2)) for number in range(3)]
     voter.commits(builder.batch(*calls))
-    voter.restart(reconnects=False)
-    if scope is not None:
-        voter.policy.authorize("gateway", scope)
+    voter.restart()
     for call in calls:
         voter.commits(*builder.votes(call, reject="m1 m2 m3", reason=ATTACK_MARK))
     assert voter.proposes() == {("quarantine", "team/a")}

@@ -20,6 +20,7 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUn
 from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
+    Problem,
     hold_reason,
     is_repeatable,
     judgment_of,
@@ -78,6 +79,13 @@ def test_permit_precheck_refuses_ineligible_requests(
     judgment = evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
     assert judgment is not None
     assert (judgment.value, reason in judgment.reason) == (value, True)
+
+
+def test_permit_precheck_with_fixed_name_above_the_tls_certificate_refuses(evaluator: PermitEvaluator) -> None:
+    parent, own, child = (
+        evaluator.precheck(call(agent="crew/2/search", fixed_parts=parts), ["crew/2"], NOW, 5000) for parts in (1, 2, 3)
+    )
+    assert (parent and Problem.of(parent), own, child) == (Problem.UNAUTHORIZED, None, None)
 
 
 def test_allow_verdict_requires_policy_approval_and_no_hold(evaluator: PermitEvaluator) -> None:

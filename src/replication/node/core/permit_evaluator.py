@@ -171,8 +171,13 @@ class PermitEvaluator:
         `agents` are the agents that the enforcement point's TLS certificate names.
         """
         # This check comes first, because every other verdict is attributed to the agent.
-        if request.agent not in agents and set(lineage(request.agent)).isdisjoint(agents):
-            return Problem.UNAUTHORIZED.error(f"the TLS certificate of {request.enforcer} does not name this agent")
+        # The TLS certificate must cover the fixed name, which selects the policy file, the limits and the count of
+        # attacks. Otherwise the enforcement point of a sub-agent could use those of a parent.
+        if request.account not in agents and set(lineage(request.account)).isdisjoint(agents):
+            return Problem.UNAUTHORIZED.error(
+                f"the TLS certificate of {request.enforcer} does not name this agent, whose fixed name is "
+                f"{request.account}"
+            )
         if request.cluster != self._cluster:
             return Problem.INVALID_REQUEST.error("the request is for another cluster")
         # Otherwise an enforcement point could collect verdicts over days.

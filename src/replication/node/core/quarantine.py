@@ -175,8 +175,6 @@ class QuarantinePolicy:
         self._seed = seed
         self._max_calls = max_calls
         self._counts = CallCounts(self._rule, stored)
-        self._scopes: dict[str, Collection[str]] = {}
-        """The agents that each enforcement point's TLS certificate names."""
         self._cases: dict[str, _Case] = {}
         self._slots: dict[str, _Slot] = {}
         self._own: dict[str, str] = {}
@@ -215,13 +213,9 @@ class QuarantinePolicy:
         self._unsupported.update(digest for digest, target in self._own.items() if target not in self._cases)
         self._has_new_block = bool(self._own)
 
-    def authorize(self, enforcer: str, agents: Collection[str]) -> None:
-        """Record the agents that an enforcement point's TLS certificate names. Its calls count for no other agent."""
-        self._scopes[enforcer] = agents
-
     def denied(self, state: State, request: PermitRequest, checks: tuple[str, ...], now_ms: int) -> None:
         """Count a call that `checks` have denied as an attack. The caller must have authenticated the agent."""
-        root = self._root(request.enforcer, request.agent, request.fixed_parts)
+        root = request.account
         key = _call_key(request)
         self._add(
             state, CountedCall(key, request.enforcer, root, request.agent, request.tool, Cause.DENIED, now_ms, checks)
@@ -345,16 +339,6 @@ class QuarantinePolicy:
         """Return the longest time for which an approval by count may remain usable."""
         return max(self._rule(target).window_ms, MIN_LIFETIME_MS)
 
-    def _root(self, enforcer: str, agent: str, fixed_parts: int) -> str:
-        """Return the fixed name for which an agent's calls count.
-
-        An enforcement point states the fixed name, so the name must stay within its TLS certificate. A restarted node
-        does not know that certificate until the enforcement point reconnects, and then uses the agent's whole name.
-        """
-        scope = self._scopes.get(enforcer, ())
-        highest = next((name for name in reversed(lineage(agent)) if name in scope), agent)
-        return account_of(agent, max(fixed_parts, highest.count("/") + 1))
-
     def _count_if_marked(
         self, execution: Execution, tally: Tally, evidence_of: Callable[[int], Disclosure | None]
     ) -> None:
@@ -377,7 +361,7 @@ class QuarantinePolicy:
                 key = _call_key(proposed_request(proposal, bytes(disclosure.evidence), state.genesis.cluster))
         enforcer = proposal.requested_by
         agent = proposal.target
-        root = self._root(enforcer, agent, call.fixed_parts)
+        root = account_of(agent, call.fixed_parts)
         self._add(
             execution.base,
             CountedCall(key, enforcer, root, agent, call.tool, Cause.MARKED, state.time_ms, (), item.id),

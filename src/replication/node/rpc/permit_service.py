@@ -326,7 +326,6 @@ class PermitService:
 
     async def answer_stream(self, messages: AsyncIterator[bytes], identity: Identity) -> AsyncGenerator[bytes]:
         """Stream verdicts on permit requests as they complete, so that a slow request does not delay others."""
-        self._core.quarantine.authorize(identity.name, identity.agents)
         stream = self._new_stream(identity.name, identity.agents)
         try:
             async with aclosing(self._serve(stream, messages)) as batches:
