@@ -28,7 +28,6 @@ from tests.support.fleet_load import (
     mixed_calls,
     now_ms,
     running_fleet,
-    start_nodes,
 )
 from tests.support.real_cluster import until
 from tests.support.resources import PLATEAUS, Usage, levels
@@ -125,7 +124,7 @@ class Faults:
         yield
         exited = [path.name for path, child in self._cluster.local.children.items() if child.poll() is not None]
         assert exited == [node]
-        start_nodes(self._cluster)
+        self._cluster.local.start()
         self._wait_until_all_sign()
 
     @contextmanager
@@ -137,6 +136,8 @@ class Faults:
 
     def _wait_until_all_sign(self) -> None:
         def count_signers() -> int:
+            self.require_running()
+            time.sleep(1)  # Faster polling would add to the load.
             return sum(not status.signing_disabled_reason for status in client.survey().values())
 
         with self._cluster.client() as client:

@@ -175,12 +175,6 @@ class RunningFleet:
         return Path(result.json["files"][0])
 
 
-def start_nodes(cluster: Cluster) -> None:
-    """Start the nodes that are not running. The tests' fork server is not used, because it changes their memory."""
-    cluster.local.start()
-    cluster.wait_until_ready()
-
-
 @asynccontextmanager
 async def running_fleet(directory: Path, sidecars: int, **settings: Any) -> AsyncIterator[RunningFleet]:
     """Run four nodes with the given fields of `NodeConfig`, and the sidecars."""
@@ -191,7 +185,8 @@ async def running_fleet(directory: Path, sidecars: int, **settings: Any) -> Asyn
         cluster = stack.enter_context(provisioned_cluster(directory / "c", start=False, policy=policy))
         for node in cluster.ids:
             configure(cluster.node_dir(node), **settings)
-        await asyncio.to_thread(start_nodes, cluster)
+        cluster.local.start()  # `Cluster.start` uses the tests' fork server, which changes a node's memory.
+        await asyncio.to_thread(cluster.wait_until_ready)
         admin = await stack.enter_async_context(AsyncClient.from_directory(cluster.directory, "admin"))
         workload = Workload(admin.config, WorkloadSettings(), 0, now_ms, is_manual=True)
         hosts = [Host(cluster, f"sidecar-{number + 1}", Operators(admin, workload)) for number in range(sidecars)]
