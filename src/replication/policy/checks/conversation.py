@@ -20,7 +20,7 @@ from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, decl
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.documents import parse_literal, parse_records
 from replication.policy.checks.labels import Labeling, Labels, matches_name
-from replication.policy.checks.values import Kind, TrustedValues, Value, matches_known, values_in
+from replication.policy.checks.values import Kind, TrustedValues, Value, digests_of, matches_known, values_in
 
 MAX_ENTRY_CHARACTERS: Final = 2**18
 """The longest entry that is read. Parsing takes up to 140 bytes of memory for each character."""
@@ -29,6 +29,8 @@ MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
 
 _ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
+_TOOL_NAME: Final = re.compile(r"(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16}+")
+"""A name that stays one word in any text that repeats it."""
 _EMPTY_BYTES: Final = 4096
 _ITEM_BYTES: Final = 160
 """The memory for one item of a set or a dictionary, apart from its strings."""
@@ -78,7 +80,7 @@ class Conversation:
         self._asked_of_context: set[bytes] = set()
         """The digests that were looked up in the context. `adopt` rejects a context that differs in any of them."""
         self._unchecked_names: set[bytes] = set()
-        """The digests of the argument names of undeclared tools.
+        """The digests of the names of undeclared tools, and of the names of their arguments.
 
         The model chose these names, so they get no origin if a trusted result, such as an error message, repeats them.
         """
@@ -233,6 +235,12 @@ class Conversation:
 
     def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
         """Return whether any argument of an earlier call lacks an origin, or cannot be checked."""
+        is_declared = call.tool in self._defaults or call.tool in self._declarations
+        if (labels.trusted or labels.trusted_fields) and not is_declared:
+            # A table's pattern also matches a name that the model invents, which "unknown tool" then repeats.
+            if not _TOOL_NAME.fullmatch(call.tool):
+                return True
+            self._unchecked_names.update(digests_of(_endings(call.tool)))
         # Ignore the `known` pattern `*`. Otherwise an attacker could pass any value in that argument, and a trusted
         # result that repeats the value would give it an origin for all arguments.
         labels = replace(labels, known=tuple((name, pattern) for name, pattern in labels.known if pattern != "*"))
@@ -290,6 +298,11 @@ class Conversation:
 def _call_key(entry: TranscriptEntry) -> tuple[str, str]:
     """Return what pairs a result with its call: the ID, or else the tool."""
     return entry.call_id, "" if entry.call_id else entry.tool
+
+
+def _endings(tool: str) -> Iterator[str]:
+    """Yield a tool's name with and without each possible qualifier, which a server does not repeat."""
+    return (tool[part.start() :] for part in re.finditer(r"[A-Za-z0-9]+|.", tool))
 
 
 def _defaults_in(properties: Mapping[str, Any]) -> dict[str, str]:
