@@ -28,8 +28,8 @@ MAX_CALL_DISTANCE: Final = 256
 """The number of entries before a result in which `record` looks for the result's call."""
 
 _REFUSAL: Final = re.compile(
-    r" may not call \S+: "
-    r"|call of \S+ by \S+(?: is invalid| is unknown| is waiting for human approval| was already resumed)?: "
+    r' may not call [^"\n]+: '
+    r'|the (?:pending )?call of (?>[^"\n]+? by ).+: '  # The names of tools and agents can contain spaces.
     r"|The call is pending (?:as|in the queue) "
 )
 """The phrases with which a client refuses a call. Many message formats cannot mark a tool's message as an error."""

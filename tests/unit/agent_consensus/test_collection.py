@@ -112,8 +112,9 @@ def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() ->
 
 
 @pytest.mark.parametrize("kind", _PHRASES)
-def test_refusal_in_tool_message_is_result_of_no_tool(kind: type[PermitError]) -> None:
-    error = permit_error(kind, "agent-7", "lookup", "a reason")
+@pytest.mark.parametrize(("agent", "tool"), [("agent-7", "lookup"), ("crew/Billing Agent", "lookup"), ("a", "look up")])
+def test_refusal_in_tool_message_is_result_of_no_tool(kind: type[PermitError], agent: str, tool: str) -> None:
+    error = permit_error(kind, agent, tool, "a reason")
     for text in (f"Error: {error!r}", refusal_text(error)):
         (entry,) = from_messages([{"role": "tool", "name": "lookup", "tool_call_id": "1", "content": text}])
         assert (entry.text, entry.tool, entry.call_id) == (text, "", "")
