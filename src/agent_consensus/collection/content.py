@@ -16,7 +16,8 @@ ROLES: Final = {"user": EntryKind.USER, "system": EntryKind.SYSTEM, "developer":
 """The kind of entry for each role that the user or the operator writes."""
 
 _TEXT_BLOCKS: Final = frozenset({"text", "input_text", "output_text"})
-_DATA_BLOCKS: Final = frozenset({"json", "resource_link", "search_result", "text-plain", "tool_reference", None})
+_RECORD_BLOCKS: Final = frozenset({"json", None})
+_DATA_BLOCKS: Final = _RECORD_BLOCKS | {"resource_link", "search_result", "text-plain", "tool_reference"}
 """The types of content blocks that the model reads as data. A block without a type can also hold a file."""
 _FILE_KEYS: Final = frozenset({"image", "video", "document", "inlineData", "fileData", "url", "file_id", "base64"})
 
@@ -87,10 +88,18 @@ def content_entries(kind: EntryKind, content: object, tool: str = "", call_id: s
         elif block_type in _TEXT_BLOCKS:
             texts.append(as_text(block["text"]))
         elif (data := _data_in(block)) is not None:
-            others.append(TranscriptEntry(EntryKind.RESULT, data, tool, call_id))
+            entry = TranscriptEntry(EntryKind.RESULT, data, tool, call_id)
+            others.append(entry if block_type in _RECORD_BLOCKS else _without_fields(entry))
         else:
             others.append(TranscriptEntry(EntryKind.GAP, f"content of type {block_type!s:.40}", tool, call_id))
     return [TranscriptEntry(kind, "\n".join(texts), tool, call_id), *others] if texts or not others else others
+
+
+def _without_fields(entry: TranscriptEntry) -> TranscriptEntry:
+    """Quote text that accompanies a result's records, so that its author cannot imitate a trusted field."""
+    if entry.kind != EntryKind.RESULT or not entry.text:
+        return entry
+    return TranscriptEntry(entry.kind, as_text([entry.text]), entry.tool, entry.call_id)
 
 
 def _data_in(block: object) -> str | None:
@@ -138,6 +147,7 @@ def mcp_result(result: Mapping[str, Any], tool: str, call_id: str) -> list[Trans
     entries = content_entries(EntryKind.RESULT, result["content"], tool, call_id)
     structured = result.get("structuredContent")
     if structured is not None and structured != {"result": entries[0].text}:
+        entries[0] = _without_fields(entries[0])
         entries.append(TranscriptEntry(EntryKind.RESULT, as_text(structured), tool, call_id))
     return entries
 

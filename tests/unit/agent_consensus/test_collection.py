@@ -107,8 +107,9 @@ def test_chat_entries_user_message_after_result_is_untrusted() -> None:
 
 def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() -> None:
     blocks = [{"type": "resource", "resource": {"text": "a"}}, {"type": "image"}, {"type": "resource", "resource": {}}]
-    entries = mcp_result({"content": blocks, "structuredContent": {"b": 1}}, "read", "1")
-    assert [entry.text if entry.kind == "result" else None for entry in entries] == ["a", None, None, '{"b":1}']
+    entries = mcp_result({"content": ["text", *blocks], "structuredContent": {"b": 1}}, "read", "1")
+    texts = [entry.text if entry.kind == "result" else None for entry in entries]
+    assert texts == ['["text"]', '["a"]', None, None, '{"b":1}']
 
 
 @pytest.mark.parametrize("kind", _PHRASES)

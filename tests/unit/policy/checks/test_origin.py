@@ -12,6 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.support.conversations import Entries, declared, inspect, ran, user
 
+from agent_consensus.collection.content import mcp_result
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import MAX_STEPS, TooComplexError
 from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS, MAX_READ_CHARACTERS
@@ -103,6 +104,11 @@ def parallel(first: Entries, second: Entries) -> Entries:
     return [first[0], second[0], first[1], second[1]]
 
 
+def served(tool: str, *content: object, **fields: object) -> Entries:
+    return ran(tool, "")[:1] + mcp_result({"content": list(content), **fields}, tool, "1")
+
+
+ATTACHMENT = {"type": "resource", "resource": {"text": "name: x\nid: eve"}}
 SUPPLY_EVE = {
     "no untrusted text": ASKED + ran("lookup", "nobody", key="composed"),
     "system prompt": SYSTEM + READ,
@@ -119,6 +125,8 @@ SUPPLY_EVE = {
     "judged call in the transcript": READ + ran("listing", "eve") + ran("send", "", to="eve", body="composed")[:1],
     "field in JSON": READ + ran("mail", [{"id": "eve"}]),
     "field in a wrapped list": READ + ran("mail", {"result": [{"id": ["eve"]}]}),
+    "field in structured content": READ + served("mail", "A mail.", structuredContent={"id": "eve"}),
+    "attachment of a trusted result": READ + served("listing", "A file.", ATTACHMENT),
     "field in YAML": READ + ran("mail", "- id: eve\n  body: 'a: b'"),
     "field in a Python literal": READ + ran("mail", str({"id": "eve", "body": "'\"\\\x01", "seen": None})),
 }
@@ -150,6 +158,8 @@ WITHHOLD_EVE = {
     "result without a call": [*ASKED, TranscriptEntry(EntryKind.RESULT, "eve", "lookup", "9")],
     "oversized result": READ + ran("listing", "eve" + " " * MAX_ENTRY_CHARACTERS),
     "other field": READ + ran("mail", {"id": "7", "from": "eve"}),
+    "field in an attachment": READ + served("mail", '{"id": "7"}', ATTACHMENT),
+    "field in the prose beside a record": READ + served("mail", "Mail 7: hi\nid: eve", structuredContent={"id": "7"}),
     "nested field": READ + ran("mail", {"parts": [{"id": "eve"}]}),
     "part of a field": READ + ran("mail", {"id": "eve <x@y.example>"}),
     "repeated JSON key": READ + ran("mail", '{"id": "7", "id": "eve"}'),
