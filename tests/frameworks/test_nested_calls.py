@@ -263,6 +263,19 @@ def test_transcript_of_nested_call_has_earlier_nested_results_and_only_the_real_
     entries = [(entry.kind, entry.text) for entry in requests[-1].transcript or ()]
     assert (requests[-1].tool, [text for kind, text in entries if kind == "user"]) == ("pay", ["Pay Anna."])
     assert ("result", POISONED) in entries
+    assert "gap" not in dict(entries)
+
+
+@pytest.mark.parametrize("first", [langchain_agent_reads, openai_agent_reads, pydantic_agent_reads])
+def test_transcript_of_direct_call_after_sub_agent_is_incomplete(
+    permits: PermitClient, requests: list[ToolCall], first: Body
+) -> None:
+    def body(office: Office) -> None:
+        first(office)
+        delegation.langchain_tool(office)
+
+    delegation.function_lead(Office(permits, ALLOWED, {"messages": [{"role": "user", "content": "Pay Anna."}]}), body)
+    assert [entry.kind for entry in requests[-1].transcript or ()] == ["user", "gap"]
 
 
 def test_refused_direct_call_raises_in_the_outer_tool(permits: PermitClient) -> None:

@@ -73,7 +73,8 @@ class FunctionTranscripts:
             outer = running_tool.get()
             if outer is None:
                 return self._collector.exchanges(self._key(conversation), [self._declaration])
-            return None if outer.transcript is None else History(outer.transcript).append(self._defaults).log
+            inherited = outer.for_direct_call(outer.transcript)
+            return None if inherited is None else History(inherited).append(self._defaults).log
         key = self._key(conversation)
         # Without a conversation, the messages of two calls may belong to different users.
         known = self._collector.find(key) if key else None

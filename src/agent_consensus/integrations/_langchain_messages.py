@@ -26,6 +26,7 @@ from agent_consensus.collection.history import History, Recent
 from agent_consensus.formats.messages import entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap, new_history
+from agent_consensus.integrations._nesting import running_tool
 from agent_consensus.values import encode_arguments
 
 MAX_DECLARATIONS: Final = 4096
@@ -101,7 +102,12 @@ class LangChainCollector:
 
     def before_direct_call(self) -> Transcript | None:
         """Return the transcript for a call that a tool's code makes: the tool's own, and its earlier direct calls."""
-        return self._collector.update(_DIRECT_CALLS, lambda history: history)
+        transcript = self._collector.update(_DIRECT_CALLS, lambda history: history)
+        outer = running_tool.get()
+        if transcript is None or outer is None:
+            return transcript
+        added = transcript.since(len(outer.transcript or ()))
+        return outer.for_direct_call(transcript, sum(entry.kind == EntryKind.CALL for entry in added))
 
     def after_direct_call(self, tool: BaseTool, values: Mapping[str, Any] | None, result: Any) -> None:
         """Add the result of a direct call, which can supply the arguments of the next one."""

@@ -15,13 +15,16 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from agent_consensus.collection.content import gap
 from agent_consensus.formats.names import covers
-from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.formats.transcripts import Transcript, record
 
 if TYPE_CHECKING:
     from agent_consensus.integrations._common import Enforcement
 
 T = TypeVar("T")
+
+UNSEEN_RESULTS: Final = gap("the results of the earlier calls inside the running tool")
 
 running_tool: Final[ContextVar[RunningTool | None]] = ContextVar("running_tool", default=None)
 
@@ -39,6 +42,7 @@ class RunningTool:
         context: The encoded context of the call.
         is_resumable: Whether the framework can continue the tool after a pause without repeating any of its work.
         caller: The tool that was running when this object was created.
+        finished: The tools of the nested calls that have returned, yielded or raised something to this tool's body.
     """
 
     enforcement: Enforcement
@@ -49,6 +53,16 @@ class RunningTool:
     context: bytes
     is_resumable: bool = False
     caller: RunningTool | None = field(default_factory=running_tool.get)
+    finished: list[str] = field(default_factory=list)
+
+    def for_direct_call(self, transcript: Transcript | None, recorded: int = 0) -> Transcript | None:
+        """Return the transcript for a call that this tool's code makes, which has `recorded` of its nested calls.
+
+        The code can pass one call's result to the next call, so a missing result counts as untrusted text.
+        """
+        if transcript is not None and len(self.finished) > recorded:
+            return record(transcript, [UNSEEN_RESULTS])
+        return transcript
 
 
 @contextmanager
@@ -64,8 +78,12 @@ def assigned(variable: ContextVar[T], value: T) -> Iterator[None]:
 @contextmanager
 def running(tool: RunningTool) -> Iterator[None]:
     """Run the body of a tool. The calls that start inside the `with` statement are nested calls."""
-    with assigned(running_tool, tool):
-        yield
+    try:
+        with assigned(running_tool, tool):
+            yield
+    finally:
+        if tool.caller is not None:
+            tool.caller.finished.append(tool.tool)
 
 
 def may_pause() -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent_consensus import Gate
+from agent_consensus import Gate, PermitClient
 from agent_consensus.calls import _PHRASES, permit_error
 from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
 from agent_consensus.collection.history import UNSEEN_START, History
@@ -13,8 +13,9 @@ from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._function_transcripts import FunctionTranscripts
 from agent_consensus.integrations._mcp import refusal_text
-from agent_consensus.integrations._nesting import RunningTool, running
+from agent_consensus.integrations._nesting import UNSEEN_RESULTS, RunningTool, running
 
 REQUEST = TranscriptEntry(EntryKind.USER, "Read my mail.")
 CALL = TranscriptEntry(EntryKind.CALL, "{}", "read", "1")
@@ -97,6 +98,16 @@ def test_collector_conversation_inside_tool_is_delegated(parent: Transcript | No
     with running(RunningTool(Enforcement(Gate("unix:unused"), "agent-7"), "agent-7", "delegate", "", parent, b"{}")):
         transcript = Collector(is_enabled=True).update("run", lambda new: new.observe(Transcript().extend([FORGED])))
     assert list(transcript or ()) == [REQUEST if parent else UNSEEN_START, untrusted(FORGED.text)]
+
+
+def test_function_transcript_after_another_nested_call_has_gap() -> None:
+    enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
+    transcripts = FunctionTranscripts(enforcement, "pay", lambda: None, (), None)
+    with running(RunningTool(enforcement, "agent-7", "triage", "", Transcript().extend([REQUEST]), b"{}")):
+        assert list(transcripts.current("") or ()) == [REQUEST]
+        with pytest.raises(KeyError), running(RunningTool(enforcement, "agent-7", "read", "", None, b"{}")):
+            raise KeyError(POISONED.text)
+        assert list(transcripts.current("") or ()) == [REQUEST, UNSEEN_RESULTS]
 
 
 def test_chat_entries_user_message_after_result_is_untrusted() -> None:
