@@ -59,7 +59,10 @@ class FunctionTranscripts:
         self._tool = tool
         self._messages = messages
         parameters = inspect.signature(function).parameters
-        schema = with_defaults({}, {name: item.default for name, item in parameters.items() if name not in ignore})
+        defaults = {name: item.default for name, item in parameters.items() if name not in ignore}
+        if schema := with_defaults({}, defaults):
+            # Voters would take the name of a parameter that the schema omits for a value that the model chose.
+            schema["properties"] = {name: {} for name in defaults} | schema["properties"]
         description = inspect.getdoc(function) if inspect.isroutine(function) else None
         self._declaration = declaration(tool, description, schema or None)
         self._defaults = [self._declaration] if schema else []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from agent_consensus import Gate, PermitClient
@@ -108,6 +110,12 @@ def test_function_transcript_after_another_nested_call_has_gap() -> None:
         with pytest.raises(KeyError), running(RunningTool(enforcement, "agent-7", "read", "", None, b"{}")):
             raise KeyError(POISONED.text)
         assert list(transcripts.current("") or ()) == [REQUEST, UNSEEN_RESULTS]
+
+
+def test_function_with_default_declares_its_required_parameters_too() -> None:
+    enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
+    (entry,) = FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), []).current("") or ()
+    assert json.loads(entry.text)["parameters"]["properties"] == {"to": {}, "cc": {"default": None}}
 
 
 def test_chat_entries_user_message_after_result_is_untrusted() -> None:
