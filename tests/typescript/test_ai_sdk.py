@@ -90,6 +90,14 @@ def test_error_is_result_of_no_tool_and_mcp_tool_is_marked(node: Node, recording
     assert request.declared()["pay"]["parameters"]["properties"]["currency"]["default"] == "EUR"
 
 
+def test_nested_function_has_mcp_declarations_and_gap_for_earlier_result(
+    node: Node, recording: RecordingCluster, agent: str
+) -> None:
+    run(node, agent, ["triage", {}], hasMcpTool=True, options={"exempt": ["triage"]})
+    counts = [(len(item.texts("mcp_declaration")), len(item.texts("gap"))) for item in recording.received(agent)]
+    assert counts == [(1, 0), (1, 1)]
+
+
 def test_transcript_false_sends_no_conversation(node: Node, recording: RecordingCluster, agent: str) -> None:
     run(node, agent, pay(900), options={"transcript": False})
     assert [request.entries for request in recording.received(agent)] == [None]

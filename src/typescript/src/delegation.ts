@@ -11,6 +11,10 @@ export type Messages = readonly object[] | undefined;
 export interface RunningTool {
   readonly name: string;
   readonly messages: Messages;
+  /** The declarations that the model read. Those of an MCP server are untrusted text for a nested call too. */
+  readonly tools: readonly object[] | undefined;
+  /** Whether the tool's body has run another protected tool, whose result `messages` lacks. */
+  hasNestedResults?: boolean;
   /** The context of the call, which also applies to each nested call that has none. */
   readonly context: object | undefined;
   /** A function that makes the run of the tool's agent end with an error before its next step. */
@@ -20,11 +24,25 @@ export interface RunningTool {
 /** The innermost protected tool in whose body the current code runs. */
 export const runningTool = new AsyncLocalStorage<RunningTool>();
 
+/** Start the body of a tool. The calls that the body makes are nested calls. */
+export function start<Result>(tool: RunningTool, body: () => Result): Result {
+  const parent = runningTool.getStore();
+  if (parent !== undefined) {
+    parent.hasNestedResults = true;
+  }
+  return runningTool.run(tool, body);
+}
+
 /** Return the transcript of a call in the current context, given the messages of the call's own conversation. */
 export function inherit(messages: Messages): Messages {
   const parent = runningTool.getStore();
-  if (parent === undefined || messages === undefined) {
-    return messages ?? parent?.messages;
+  if (parent === undefined) {
+    return messages;
+  }
+  if (messages === undefined) {
+    // The tool's code can pass one call's result to the next call.
+    const missing = parent.hasNestedResults ? [gap("the results of the earlier calls inside the running tool")] : [];
+    return parent.messages && [...parent.messages, ...missing];
   }
   // A model writes the prompts of a sub-agent, so they do not have the user's authority.
   return [...(parent.messages ?? [gap("the beginning of the conversation")]), ...messages.map(untrusted)];

@@ -1,7 +1,7 @@
 /** The steps that `protect` and the framework wrappers take before a tool runs. */
 
 import { isResumable, PERMIT_OPTIONS, PermitClient, type PermitOptions } from "./client.js";
-import { inherit, runningTool } from "./delegation.js";
+import { inherit, runningTool, start } from "./delegation.js";
 import {
   AgentBlockedError,
   CallerError,
@@ -35,9 +35,11 @@ export function protect<Arguments extends object, Result>(
   return async (args, options = {}): Promise<Awaited<Result>> => {
     requireKnownOptions(options, PERMIT_OPTIONS);
     const messages = inherit(options.messages);
-    const context = options.context ?? runningTool.getStore()?.context;
-    const judged = await admit(permits, agent, tool, args, { ...options, messages, context });
-    return await runningTool.run({ name: tool, messages, context }, body, judged);
+    const parent = runningTool.getStore();
+    const context = options.context ?? parent?.context;
+    const tools = parent?.tools?.concat(options.tools ?? []) ?? options.tools;
+    const judged = await admit(permits, agent, tool, args, { ...options, messages, tools, context });
+    return await start({ name: tool, messages, tools, context }, () => body(judged));
   };
 }
 

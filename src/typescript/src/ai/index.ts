@@ -3,7 +3,7 @@
 import type { ModelMessage, PrepareStepFunction, Tool, ToolExecutionOptions, ToolSet } from "ai";
 
 import { requireWaitSeconds, type PermitClient, type PermitOptions } from "../client.js";
-import { inherit, runningTool, type Messages, type RunningTool } from "../delegation.js";
+import { inherit, runningTool, start, type Messages, type RunningTool } from "../delegation.js";
 import { CallerError, PermitDeniedError, PermitUnavailableError } from "../errors.js";
 import { admit, requireAllowed, requireClient } from "../protect.js";
 import { exactJson, requireKnownOptions } from "../values.js";
@@ -145,7 +145,7 @@ class Enforcement {
 
     async function* outputs(input: object, options: ExecutionOptions): AsyncGenerator<unknown> {
       const [judged, running] = await admitCall(input, options);
-      const result: unknown = runningTool.run(running, () => execute?.call(tool, judged, options));
+      const result: unknown = start(running, () => execute?.call(tool, judged, options));
       yield* isAsyncIterable(result) ? within(running, result) : [result];
     }
 
@@ -179,12 +179,12 @@ class Enforcement {
     const signal = options.abortSignal;
     try {
       const context = this.#contextOf(run);
-      const running = { name, messages, context, endRun };
+      const tools = messages && (await (this.#declarations ??= declarations(this.#tools)));
+      const running = { name, messages, tools, context, endRun };
       // Voters apply restrictions, so an exempt tool of a restricted agent needs a permit.
       if (this.#exempt.has(name) && (await requireAllowed(this.#permits, this.#agent, signal)).status === "active") {
         return [input, running];
       }
-      const tools = messages && (await (this.#declarations ??= declarations(this.#tools)));
       const call = { context, conversation, waitSeconds, signal, messages, tools };
       return [await admit(this.#permits, this.#agent, name, input, call), running];
     } catch (error) {
