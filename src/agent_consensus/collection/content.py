@@ -147,9 +147,17 @@ def mcp_result(result: Mapping[str, Any], tool: str, call_id: str) -> list[Trans
     entries = content_entries(EntryKind.RESULT, result["content"], tool, call_id)
     structured = result.get("structuredContent")
     if structured is not None and structured != {"result": entries[0].text}:
-        entries[0] = _without_fields(entries[0])
+        if not _is_json_of(entries[0].text, structured):
+            entries[0] = _without_fields(entries[0])
         entries.append(TranscriptEntry(EntryKind.RESULT, as_text(structured), tool, call_id))
     return entries
+
+
+def _is_json_of(text: str, value: object) -> bool:
+    try:
+        return bool(json.loads(text) == value)
+    except (ValueError, RecursionError):
+        return False
 
 
 def responses_item(item: Mapping[str, Any], tool: str = "") -> list[TranscriptEntry]:

@@ -129,6 +129,7 @@ def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() ->
     entries = mcp_result({"content": ["text", *blocks], "structuredContent": {"b": 1}}, "read", "1")
     texts = [entry.text if entry.kind == "result" else None for entry in entries]
     assert texts == ['["text"]', '["a"]', None, None, '{"b":1}']
+    assert mcp_result({"content": ['{"b": 1}'], "structuredContent": {"b": 1}}, "read", "1")[0].text == '{"b": 1}'
 
 
 @pytest.mark.parametrize("kind", _PHRASES)
