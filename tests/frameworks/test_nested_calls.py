@@ -270,8 +270,9 @@ def test_transcript_of_nested_call_has_earlier_nested_results_and_only_the_real_
 def test_transcript_of_direct_call_after_sub_agent_is_incomplete(
     permits: PermitClient, requests: list[ToolCall], first: Body
 ) -> None:
-    def body(office: Office) -> None:
-        first(office)
+    async def body(office: Office) -> None:
+        if asyncio.iscoroutine(started := first(office)):
+            await started
         delegation.langchain_tool(office)
 
     delegation.function_lead(Office(permits, ALLOWED, {"messages": [{"role": "user", "content": "Pay Anna."}]}), body)
