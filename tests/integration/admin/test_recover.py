@@ -134,8 +134,11 @@ def test_recover_with_bad_source_changes_nothing(case: str, capsys: pytest.Captu
     assert set(Path().rglob("*")) == before
 
 
-def test_recover_without_the_identity_of_the_cluster_trusts_no_backup() -> None:
-    command = ["admin", "recover", backup(ledger("a")), "--output-dir", "out"]
+@pytest.mark.parametrize("source", ["rescued/m1.backup", "rescued"])
+def test_recover_without_the_identity_of_the_cluster_trusts_no_backup(source: str) -> None:
+    Path("rescued").mkdir()
+    backup(ledger("a"), "rescued/m1.backup")
+    command = ["admin", "recover", source, "--output-dir", "out"]
     assert main(command) == ExitCode.USAGE
     assert main([*command, "--cluster-id", genesis_with().cluster]) == ExitCode.OK
 

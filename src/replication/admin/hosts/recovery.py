@@ -6,6 +6,7 @@ so one source that knows of a membership change exposes a history that retired k
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -91,7 +92,7 @@ def claimed_genesis(paths: Sequence[Path]) -> tuple[Path, Genesis]:
     Raises:
         OperatorError: No source has a genesis file, or a source is unreadable.
     """
-    for path in paths:
+    for path in itertools.chain(paths, (part for given in paths for part in _parts(given))):
         if not path.is_dir():
             return path, genesis_of_backup(path)
         if (path / "genesis.json").exists():
