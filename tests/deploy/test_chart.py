@@ -122,6 +122,7 @@ def test_values_schema_for_settings_has_exactly_the_node_configuration_keys() ->
     compare(schema, NodeConfig, {"id", "listen", "join_existing", "settings_file", "monitoring", "status_list"})
 
 
+@pytest.mark.slow
 def test_chart_objects_match_api_schemas_of_oldest_kubernetes(
     releases: Releases, not_run: Callable[[str], NoReturn]
 ) -> None:

@@ -322,6 +322,7 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         assert rule["labels"]["severity"] in ("warning", "critical")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alert", "fires", "series"),
     [

@@ -9,6 +9,7 @@ from replication.cli.common.main import COMMANDS
 from replication.v1 import api_pb2
 
 
+@pytest.mark.slow
 def test_surface_counts_in_references_match_the_code() -> None:
     figures = measure(ROOT)
     assert figures.keys() == BASELINE.keys()

@@ -63,6 +63,7 @@ def original_undefined_names(file: str) -> set[str]:
     return undefined_names((PACKAGE_DIR / file).read_text(encoding="utf-8"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", ALL_BUGS.values(), ids=ALL_BUGS.keys())
 def test_seeded_bug_patch_applies_at_exactly_one_place_and_compiles(bug: Bug | Mutant) -> None:
     assert all(edit.old != edit.new for edit in bug.edits)
@@ -71,6 +72,7 @@ def test_seeded_bug_patch_applies_at_exactly_one_place_and_compiles(bug: Bug | M
         assert undefined_names(source) <= original_undefined_names(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
 def test_keyword_of_each_mutant_selects_at_least_one_test(mutant: Mutant) -> None:
     source = (REPOSITORY / mutant.test_file).read_text(encoding="utf-8")

@@ -325,6 +325,7 @@ def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: i
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks_apart", [1, 4])
 def test_state_restored_from_snapshot_equals_state_of_running_node(
     blocks_apart: int, monkeypatch: pytest.MonkeyPatch
@@ -432,6 +433,7 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
                 assert late.accepted == early.accepted
 
 
+@pytest.mark.slow
 def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
     """The other properties in this module are meaningful only if the streams exercise every kind of command."""
     entries = [entry for seed in range(60) for entry in CommandStream(seed).run(14).entries()]

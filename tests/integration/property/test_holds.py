@@ -210,6 +210,7 @@ class Adversary:
         return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_blocks", [1, 4])
 def test_hold_and_release_guarantees_survive_random_event_orders(
     snapshot_blocks: int, monkeypatch: pytest.MonkeyPatch

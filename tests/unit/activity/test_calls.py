@@ -104,6 +104,7 @@ def test_latest_calls_with_voter_that_missed_calls_reports_all_voters_of_each_ca
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_list_and_stream_with_shuffled_logs_return_each_matching_call_once(voters: LoggedVoters, seed: int) -> None:
     rng = random.Random(seed)

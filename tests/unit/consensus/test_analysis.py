@@ -140,6 +140,7 @@ def oracle_blocs(matrix: Matrix, threshold: float) -> list[list[str]]:
     return sorted(maximal, key=lambda bloc: (-len(bloc), bloc))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 0.8, 1.0])
 @pytest.mark.parametrize("seed", range(12))
 def test_find_blocs_matches_reference_implementation_for_any_voter_order(seed: int, share: float) -> None:
@@ -232,6 +233,7 @@ def test_find_blocs_can_complete_exactly_at_step_limit() -> None:
     assert find_blocs(matrix, limit=steps)[0] == oracle_blocs(matrix, 0.9)
 
 
+@pytest.mark.slow
 def test_find_blocs_with_exponentially_many_blocs_finishes_in_time() -> None:
     started = time.process_time()
     blocs, complete = find_blocs(many_blocs(66))  # 3^66 blocs

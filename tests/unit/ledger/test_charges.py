@@ -136,6 +136,7 @@ def database_bytes(builder: LedgerBuilder) -> int:
     return int(size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "length",
     # SQLite wastes the most on rows that are a little longer than half of a page.

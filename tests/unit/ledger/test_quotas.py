@@ -96,6 +96,7 @@ PARTIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flooder", PARTIES)
 def test_flood_by_one_party_leaves_room_for_every_other(builder: LedgerBuilder, flooder: str) -> None:
     builder.change(UpdateRules(replace(SMALL, audit_log_mib=96)))
@@ -119,6 +120,7 @@ def test_invented_clients_are_forgotten_and_a_flooder_is_not(
     assert restarted.state.charged_bytes == builder.store.state.charged_bytes
 
 
+@pytest.mark.slow
 def test_open_proposals_in_a_full_share_are_decided_within_it(builder: LedgerBuilder) -> None:
     builder.change(UpdateRules(replace(SMALL, max_active_proposals=1000)))
     opened = []

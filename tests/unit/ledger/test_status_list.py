@@ -72,6 +72,7 @@ def test_success_receipt_clears_pending_action_but_keeps_hold() -> None:
     assert not builder.store.state.blocking_hold("crew-2")
 
 
+@pytest.mark.slow
 def test_verifier_and_ledger_compute_same_status_list() -> None:
     builder = LedgerBuilder(1)
     for number, actions in enumerate(product(("quarantine", "terminate", "restrict", "release"), repeat=3)):
