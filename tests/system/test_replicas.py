@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 from tests.support.pending_calls import new_agent, pending_ids, quarantine
@@ -100,7 +101,8 @@ async def start_enforcer(cluster: Cluster, agent: str, stack: AsyncExitStack) ->
 
 
 @pytest.mark.slow
-def test_largest_workload_works_refuses_another_replica_and_spares_other_workloads(cluster: Cluster) -> None:
+def test_largest_workload_works_refuses_another_replica_and_spares_other_workloads(tmp_path: Path) -> None:
+    """Each node has its own quotas, so one node is enough."""
     agent, other = new_agent(), new_agent()
     small = ToolCall(agent=agent, tool="pay", arguments=b'{"amount":1}')
     large = ToolCall(agent=agent, tool="pay", arguments=b'{"amount":2000}', idempotency_key="k", step="k")
@@ -129,4 +131,5 @@ def test_largest_workload_works_refuses_another_replica_and_spares_other_workloa
             await asyncio.to_thread(quarantine, cluster, agent)
             await asyncio.to_thread(until, lambda: all(replica.gate.check(agent).holds for replica in replicas))
 
-    asyncio.run(scale())
+    with bank_cluster(tmp_path, 60, nodes=1) as cluster:
+        asyncio.run(scale())
