@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.docs.pages import ROOT
 from tests.docs.surface import BASELINE, count_statements, measure
 
