@@ -373,6 +373,7 @@ def test_service_monitor_gives_each_container_the_job_that_the_alerts_select(ada
     assert {rule["alert"]: jobs[job] for rule in rules for job in re.findall('job="(.+?)"', rule["expr"])} == {
         "AcpNoQuorum": "node",
         "AcpNodeDown": "node",
+        "AcpIssuerDown": "issuer",
         "AcpBackupOverdue": "backup",
         "AcpStatusListServiceDown": "publisher",
     }

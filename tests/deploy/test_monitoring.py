@@ -261,6 +261,10 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_backup_overdue_seconds", "3600+60x60"),
         per_node("acp_backup_overdue_seconds", "0+60x60"),
     ),
+    "AcpIssuerDown": (
+        {'up{job="agent-consensus-issuer"}': "0x60"},
+        {'up{job="agent-consensus-issuer"}': "1x60"},
+    ),
     "AcpIssuerExpiring": (
         {"acp_issuer_expiry_timestamp_seconds": f"{89 * 86400}x60"},
         {"acp_issuer_expiry_timestamp_seconds": f"{91 * 86400}x60"},

@@ -1,7 +1,7 @@
 # The guide for this chart is deploy/docs/operate/kubernetes.md.
 #
 # An empty value selects the default that its comment names. An unknown value is an error, and so is a value that has no
-# effect in the selected mode.
+# effect in the selected mode. A `resources` value replaces its whole default, so set both requests and limits.
 
 # Required. Selects what the release contains:
 #   trial   The issuer, four voters, the publisher and the console. It tolerates crashes only, because the
@@ -147,6 +147,7 @@ issuer:
     type: ""
     annotations: {}
   # The lifetime of TLS certificates. Their holders renew them after two thirds of it. Default: 90d.
+  # The certificate of a pod that joins with a service account lasts at most one hour.
   certificateLifetime: ""
   # How long the join tokens that the chart creates stay valid. Default: 1d.
   tokenLifetime: ""

@@ -194,6 +194,14 @@ groups:
           summary: '{{ $labels.instance }} cannot renew its TLS certificate through the issuer.'
           description: The process retries, and works until its certificate expires. Its log has the cause.
           runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
+      - alert: AcpIssuerDown
+        expr: up{job="agent-consensus-issuer"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The issuer {{ $labels.instance }} is down.
+          description: No host can join or renew its TLS certificate. Agents that join with a Kubernetes service account stop within 18 to 60 minutes.
+          runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
       - alert: AcpIssuerExpiring
         expr: acp_issuer_expiry_timestamp_seconds - time() < 90 * 86400
         labels: {severity: warning}
