@@ -34,7 +34,7 @@ from tests.support.fleet_load import (
     running_fleet,
 )
 
-from replication.api.messages import ProbePermitRequest
+from replication.api.messages import ListSeenAgentsRequest, ProbePermitRequest
 from replication.ledger.quotas import Part, nominal_size
 from replication.node.setup.config import NodeConfig, read_config
 from replication.node.setup.memory import MemorySizes
@@ -87,13 +87,23 @@ class Meter:
         await asyncio.sleep(1)  # A node accepts one probe per second.
         values = defaultdict[str, list[float]](list)
         for node in self.fleet.cluster.ids:
+            await self.fleet.admin.call(ListSeenAgentsRequest(page_size=1), node=node)  # Flushes the verdict log.
             probe = ProbePermitRequest(secrets.token_hex(16), time.time_ns() // 10**6)
             for quota in (await self.fleet.admin.call(probe, node=node)).health.quotas:
                 values[quota.quota].append(quota.used)
+        sizes = {"verdict_log": mean(values["verdict_log"]), "audit_log_share": sum(values["audit_log_share"])}
+        return sizes | self.cpu_seconds()
+
+    def cpu_seconds(self) -> dict[str, float]:
+        seconds = defaultdict[str, list[float]](list)
         for name, usage in self.fleet.usage().items():
-            values[name.partition("-")[0]].append(usage.cpu_seconds)
-        means = {name: mean(values[name]) for name in ("node", "policy", "verdict_log")}
-        return means | {name: sum(values[name]) for name in ("sidecar", "audit_log_share")}
+            seconds[name.partition("-")[0]].append(usage.cpu_seconds)
+        return {"node": mean(seconds["node"]), "policy": mean(seconds["policy"]), "sidecar": sum(seconds["sidecar"])}
+
+    async def archive(self) -> float:
+        """Archive the audit log, and return the bytes that stay charged."""
+        await asyncio.to_thread(self.fleet.archive)
+        return (await self.read())["audit_log_share"]
 
     @asynccontextmanager
     async def measuring(self) -> AsyncIterator[Cost]:
@@ -118,11 +128,11 @@ class Meter:
         return cost
 
     async def measure_idle(self) -> None:
-        await self.read()  # The first probe starts a policy process.
-        before = await self.read()
+        await asyncio.sleep(IDLE_SECONDS)  # The processes finish starting.
+        before = self.cpu_seconds()
         started = time.monotonic()
         await asyncio.sleep(IDLE_SECONDS)
-        after = await self.read()
+        after = self.cpu_seconds()
         self.idle = {name: (after[name] - before[name]) / (time.monotonic() - started) for name in ("node", "sidecar")}
 
     async def advance(self, length: int, *, to_end: bool = False) -> None:
@@ -239,14 +249,11 @@ async def benchmark(directory: Path, agents: int, rounds: int, calls: int) -> No
             print(f"Idle: {many.memory()}. A node uses {many.idle['node']:.3f} cores.", flush=True)
             for to_end in True, False:
                 await asyncio.gather(*(meter.advance(CONVERSATION_CALLS, to_end=to_end) for meter in (many, one)))
-            uploaded = await many.read()
+            kept_before, _ = await asyncio.gather(many.archive(), one.archive())
             mix, alone = await compare(many, one, rounds, calls)
         print(f"After {mix.calls:,} calls at {mix.calls / mix.seconds:.0f} per second: {many.memory()}.")
-        async with many.measuring() as archive:
-            await asyncio.to_thread(fleet.archive)
-        charged = uploaded["audit_log_share"] + mix.totals["audit_log_share"]
-        kept_fraction = 1 + archive.totals["audit_log_share"] / charged
-        print(f"An archive took {archive.totals['node']:.1f} s of a node's CPU time, and kept {kept_fraction:.0%}.")
+        kept_fraction = (await many.archive() - kept_before) / mix.totals["audit_log_share"]
+        print(f"An archive leaves {kept_fraction:.0%} of their charge in the audit log.")
 
         print_header("Measured, per call", "Node", "Policy", "Sidecar", "Verdict log", "Audit log")
         print_cost("One agent", alone)
