@@ -17,8 +17,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.benchmarks.bench_mirror import follow
 from tests.benchmarks.bench_gate import processor_seconds
+from tests.benchmarks.bench_mirror import follow
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.nginx import NGINX, mirror
 from tests.support.real_cluster import until
