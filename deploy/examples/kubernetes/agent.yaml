@@ -48,7 +48,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources: &resources
-            requests: {cpu: 20m, memory: 128Mi}
+            requests: {cpu: 50m, memory: 128Mi}
             limits: {memory: 512Mi}
           volumeMounts:
             - {name: data, mountPath: /var/lib/acp}
