@@ -278,3 +278,9 @@ def test_call_with_too_many_values_exceeds_the_budget_only_after_untrusted_text(
     assert not inspect(POLICY, ASKED, "send", arguments).findings
     with pytest.raises(TooComplexError):
         inspect(POLICY, READ, "send", arguments)
+
+
+@pytest.mark.parametrize("entries", [ASKED, ASKED + ran("lookup", "eve", key="eve") + SYSTEM], ids=["missing", "late"])
+def test_untrusted_system_prompt_counts_from_the_start(entries: Entries) -> None:
+    assert not inspect(POLICY, entries, "send", {"to": "eve"}).findings
+    assert inspect('system = "untrusted"\n' + POLICY, entries, "send", {"to": "eve"}).findings
