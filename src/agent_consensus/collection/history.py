@@ -7,7 +7,7 @@ history therefore only grows, and it does not trust the messages that a rewrite 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final, Generic, TypeVar
@@ -27,6 +27,8 @@ V = TypeVar("V")
 UNSEEN_START: Final = gap("the beginning of the conversation")
 UNSEEN_CONVERSATION: Final = gap("the user's messages and the results of other tools")
 """The first entry at an enforcement point that sees only its own tools."""
+UNSEEN_REQUEST: Final = gap("the content that another process added to the model's request")
+"""The first entry of a resumed run whose saved state can lack text that the model read, such as retrieved documents."""
 
 
 def before_open_calls(transcript: Transcript) -> Transcript:
@@ -81,6 +83,11 @@ class History:
         if not new or self.is_full:
             return self
         return replace(self.append(new), included=self.included.union(new))
+
+    def insert(self, position: int, add: Callable[[History], History]) -> History:
+        """Put the entries that `add` appends after the first `position` entries, and before all others."""
+        beginning = next(prefix for prefix in self.log.prefixes() if len(prefix) <= position)
+        return add(replace(self, log=beginning)).append(self.log.since(position))
 
     def instruct(self, prompt: str) -> History:
         """Add the system prompt of a model request, even if it is empty.

@@ -76,8 +76,9 @@ class FunctionTranscripts:
             outer = running_tool.get()
             if outer is None:
                 return self._collector.exchanges(self._key(conversation), [self._declaration])
-            inherited = outer.for_direct_call(outer.transcript)
-            return None if inherited is None else History(inherited).append(self._defaults).log
+            if outer.transcript is None:
+                return None
+            return outer.for_direct_call(History(outer.transcript)).append(self._defaults).log
         key = self._key(conversation)
         # Without a conversation, the messages of two calls may belong to different users.
         known = self._collector.find(key) if key else None

@@ -22,7 +22,7 @@ from agent_consensus.collection.content import (
     hosted_result,
     untrusted,
 )
-from agent_consensus.collection.history import History, Recent
+from agent_consensus.collection.history import UNSEEN_REQUEST, History, Recent
 from agent_consensus.formats.messages import entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap, new_history
@@ -95,6 +95,10 @@ class LangChainCollector:
         if not self._collector.is_enabled or not messages:
             return None
         key, history = self._find(messages, thread)
+        # `create_agent` shows each model request to its middleware, so an unknown run began in another process.
+        is_agent = request.runtime.config.get("metadata", {}).get("ls_integration") == "langchain_create_agent"
+        if key is None and is_agent and not history.is_delegated:
+            history = history.include([UNSEEN_REQUEST])
         name = next((message.name for message in reversed(messages) if isinstance(message, AIMessage)), None)
         history = change_or_gap(history, lambda earlier: self._observe(earlier, messages, request.runtime.tools, name))
         self._store(Observation(key, history), messages, thread)
@@ -102,12 +106,8 @@ class LangChainCollector:
 
     def before_direct_call(self) -> Transcript | None:
         """Return the transcript for a call that a tool's code makes: the tool's own, and its earlier direct calls."""
-        transcript = self._collector.update(_DIRECT_CALLS, lambda history: history)
         outer = running_tool.get()
-        if transcript is None or outer is None:
-            return transcript
-        added = transcript.since(len(outer.transcript or ()))
-        return outer.for_direct_call(transcript, sum(entry.kind == EntryKind.CALL for entry in added))
+        return self._collector.update(_DIRECT_CALLS, outer.for_direct_call if outer else lambda history: history)
 
     def after_direct_call(self, tool: BaseTool, values: Mapping[str, Any] | None, result: Any) -> None:
         """Add the result of a direct call, which can supply the arguments of the next one."""

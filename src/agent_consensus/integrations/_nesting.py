@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from agent_consensus.collection.content import gap
+from agent_consensus.collection.history import History
 from agent_consensus.formats.names import covers
-from agent_consensus.formats.transcripts import Transcript, record
+from agent_consensus.formats.transcripts import EntryKind, Transcript
 
 if TYPE_CHECKING:
     from agent_consensus.integrations._common import Enforcement
@@ -55,14 +56,15 @@ class RunningTool:
     caller: RunningTool | None = field(default_factory=running_tool.get)
     finished: list[str] = field(default_factory=list)
 
-    def for_direct_call(self, transcript: Transcript | None, recorded: int = 0) -> Transcript | None:
-        """Return the transcript for a call that this tool's code makes, which has `recorded` of its nested calls.
+    def for_direct_call(self, history: History) -> History:
+        """Return the history for a call that this tool's code makes. `history` continues this tool's transcript.
 
-        The code can pass one call's result to the next call, so a missing result counts as untrusted text.
+        The code can pass one call's result to the next call, so a missing result counts as untrusted text. The gap must
+        precede the later calls, or a trusted tool that repeats that text would give it an origin.
         """
-        if transcript is not None and len(self.finished) > recorded:
-            return record(transcript, [UNSEEN_RESULTS])
-        return transcript
+        added = history.log.since(len(self.transcript or ()))
+        recorded = sum(entry.kind == EntryKind.CALL for entry in added)
+        return history.include([UNSEEN_RESULTS]) if len(self.finished) > recorded else history
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from agents import ApplyPatchTool, FunctionTool, Handoff, LocalShellTool, ShellT
 from agents.handoffs import get_conversation_history_wrappers
 
 from agent_consensus.collection.content import as_text, declaration, gap, responses_item, untrusted, with_defaults
-from agent_consensus.collection.history import History
+from agent_consensus.collection.history import UNSEEN_REQUEST, History
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from agent_consensus.integrations import _openai_tools as tools
 from agent_consensus.integrations._collector import FAILED, SERVER_STATE, Collector, convert_or_gap
@@ -63,6 +63,8 @@ class OpenAICollector:
         )
         setattr(context, _TURN, turn)
         if conversation and (state := runner.get("run_state")) and self._collector.find(conversation) is None:
+            if runner["run_config"].call_model_input_filter and state.get_interruptions():
+                turn = turn._replace(missing=[*turn.missing, UNSEEN_REQUEST])
             self._collector.update(
                 conversation, lambda history: self._begin(history, turn, agent, tools.items_of(state))
             )

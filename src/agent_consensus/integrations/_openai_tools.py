@@ -23,7 +23,7 @@ from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.history import Recent
 from agent_consensus.errors import CallerError, InvalidToolCallError
 
-_RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state")
+_RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state", "run_config")
 
 MAX_REMEMBERED_ERRORS: Final = 16384
 
@@ -216,7 +216,7 @@ def agent_of(state: RunState[Any]) -> Any:
 def runner_variables() -> dict[str, Any]:
     """Return the state of the run that is awaiting the caller. The SDK passes that state to no hook.
 
-    The result has the keys `server_conversation_tracker` and `run_state`, unless the SDK's run loop has changed.
+    The result has the keys in `_RUNNER_VARIABLES`, unless the SDK's run loop has changed.
     """
     variables: dict[str, Any] = {}
     frame = inspect.currentframe()

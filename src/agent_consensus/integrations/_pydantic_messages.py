@@ -65,12 +65,17 @@ class PydanticCollector:
         """Record a request as the model will receive it."""
         parameters = request.model_request_parameters
 
-        def change(history: History) -> History:
+        def add_instructions_and_tools(history: History) -> History:
             texts = [part.content.strip() for part in parameters.instruction_parts or ()]
             foreign = [text for text in texts if self._toolset_instructions.get(text)]
             history = history.instruct("\n\n".join(text for text in texts if text not in foreign))
             tools = map(_declare, (*parameters.function_tools, *parameters.output_tools))
-            history = history.include([*tools, *map(untrusted, foreign), *_server_state(request.model_settings)])
+            return history.include([*tools, *map(untrusted, foreign), *_server_state(request.model_settings)])
+
+        def change(history: History) -> History:
+            # The model also read an MCP server's text before it made the calls in the saved messages of earlier runs.
+            earlier = new_history() if history.instruction_lines is None else history
+            history = history.insert(len(earlier.log), add_instructions_and_tools)
             return self._observe(history, request.messages, ctx, source="request")
 
         self._collector.update(_key(ctx), change)

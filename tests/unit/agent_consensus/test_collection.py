@@ -112,6 +112,11 @@ def test_function_transcript_after_another_nested_call_has_gap() -> None:
         assert list(transcripts.current("") or ()) == [REQUEST, UNSEEN_RESULTS]
 
 
+def test_history_insert_precedes_the_later_entries() -> None:
+    history = History().append([REQUEST, CALL]).insert(1, lambda beginning: beginning.include([POISONED]))
+    assert list(history.include([POISONED]).log) == [REQUEST, POISONED, CALL]
+
+
 def test_function_with_default_declares_its_required_parameters_too() -> None:
     enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
     (entry,) = FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), []).current("") or ()
