@@ -271,9 +271,9 @@ def test_transcript_of_direct_call_after_sub_agent_is_incomplete(
     permits: PermitClient, requests: list[ToolCall], first: Body
 ) -> None:
     async def body(office: Office) -> None:
-        if asyncio.iscoroutine(started := first(office)):
+        if asyncio.iscoroutine(started := await asyncio.to_thread(first, office)):
             await started
-        delegation.langchain_tool(office)
+        await delegation.async_langchain_tool(office)
 
     delegation.function_lead(Office(permits, ALLOWED, {"messages": [{"role": "user", "content": "Pay Anna."}]}), body)
     assert [entry.kind for entry in requests[-1].transcript or ()] == ["user", "gap"]
