@@ -40,8 +40,12 @@ def test_open_claim_excludes_only_the_other_replicas_of_its_enforcer() -> None:
 def test_claim_without_approval_ends_with_its_call(ending: str) -> None:
     builder = LedgerBuilder()
     submit(builder, first := call(builder, FIRST))
-    commands = {"rejected": builder.votes(first, reject="m1 m2 m3"), "withdrawn": [builder.withdrawal(first)]}
-    builder.block(*commands.get(ending, ()), after_ms=8 * DAY_MS if ending == "expired" else 10)
+    if ending == "rejected":
+        builder.block(*builder.votes(first, reject="m1 m2 m3"))
+    elif ending == "withdrawn":
+        builder.block(builder.withdrawal(first))
+    else:
+        builder.block(after_ms=8 * DAY_MS)
     assert not builder.store.state.claims
     assert submit(builder, call(builder, SECOND)) == [""]
 
