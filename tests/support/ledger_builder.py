@@ -83,6 +83,7 @@ from replication.verify.checkpoint import ExportedBlock
 from replication.verify.export import Export
 
 START_MS = 1_700_000_000_000
+REVIEW_KEY = "5" * 32
 NONCE = "ab" * 32
 OPEN_ENDED = ClusterRules(default_window_ms=0, max_active_proposals=100)
 
@@ -201,7 +202,7 @@ class LedgerBuilder:
             if (value := values.get(voter, VerdictValue.REVIEW)) is not None:
                 verdict = PermitVerdict.to(request, 1, value, "", (self.epoch.number, self.height))
                 proofs[voter] = SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)).proof(0)
-        return Permit(request, proofs)
+        return Permit(request, proofs, review_key=REVIEW_KEY if request.review else "")
 
     def limited(self, request: PermitRequest, **values: VerdictValue | None) -> Permit:
         """Return a request with every voter's signed verdict: `limited`, unless `values` has another one or None."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.ledger_builder import NONCE, LedgerBuilder
+from tests.support.ledger_builder import NONCE, REVIEW_KEY, LedgerBuilder
 
 from replication._util.codec import encode
 from replication.schema.permits import PermitRequest, withdrawal_hash
@@ -49,6 +49,14 @@ def with_verdicts_on_another_call(builder: LedgerBuilder, _request: PermitReques
     return replace(proposal, call=builder.pending_call(builder.request()).call)
 
 
+def with_secret_review_key(**fields: Any) -> Tampering:
+    def tamper(builder: LedgerBuilder, request: PermitRequest, _proposal: Proposal) -> Proposal:
+        request = replace(request, review=withdrawal_hash("unrevealed"))
+        return with_call(**fields)(builder, request, builder.pending_call(request))
+
+    return tamper
+
+
 TAMPERINGS: dict[str, Tampering] = {
     "no call": with_fields(call=None),
     "call on another action": with_fields(action="escalate"),
@@ -73,6 +81,11 @@ TAMPERINGS: dict[str, Tampering] = {
     "withdrawal hash": with_call(withdrawal=withdrawal_hash("mine")),
     "no withdrawal hash": with_call(withdrawal=""),
     "guessed withdrawal key": with_call(withdrawal_key="guess"),
+    "no review key": with_secret_review_key(review_key=""),
+    "guessed review key": with_secret_review_key(review_key=REVIEW_KEY),
+    "no review hash": with_secret_review_key(review=""),
+    "review hash": with_secret_review_key(review=withdrawal_hash(REVIEW_KEY)),
+    "shown conversation": with_evidence(conversation="other"),
     "shown arguments": with_evidence(arguments={"amount": 1}),
     "shown tool": with_evidence(tool="read"),
     "shown enforcer": with_evidence(enforcer="trusted"),

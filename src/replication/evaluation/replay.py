@@ -252,6 +252,7 @@ def _request(call: ReplayedCall) -> PermitRequest:
         call_id=secrets.token_hex(16),
         requested_ms=recorded.requested_ms if recorded else host_time_ms(),
         withdrawal=withdrawal_hash(""),
+        review=withdrawal_hash(""),
         transcript="" if call.transcript is None else call.transcript.head,
     )
 

@@ -82,6 +82,8 @@ def proposal_for(
         withdrawal_key,
         request.transcript,
         request.claim,
+        request.review,
+        permit.review_key,
     )
     window_ms, expiry_ms = epoch.rules.call_deadlines(is_automatic=call.is_automatic)
     proposal = Proposal(
@@ -119,6 +121,9 @@ def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
             return f"the verdict of {voter} is not validly signed for this call"
         if proof.verdict.epoch < epoch.repaired:
             return f"a clock repair has voided the verdict of {voter}"
+    # A faulty proposer could otherwise add its own objection, and so subject an automatic call to the voting rules.
+    if call.review and not call.is_automatic and withdrawal_hash(call.review_key) != call.review:
+        return "the enforcement point has not sent the call to review"
     return ""
 
 

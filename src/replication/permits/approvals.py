@@ -147,7 +147,7 @@ class Approvals:
 
     def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
         require(status.certificate, "the voter reported an approval without a decision certificate")
-        approved = structs.replace(permit, certificate=status.certificate, excerpts=())
+        approved = structs.replace(permit, certificate=status.certificate, excerpts=(), review_key="")
         return Review(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
 
     def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:

@@ -60,6 +60,7 @@ class VerdictCollector:
         "_invalid",
         "_quorum",
         "_reasons",
+        "_review_key",
         "_shadow_count",
         "_unopposed_count",
         "_verdicts",
@@ -72,7 +73,12 @@ class VerdictCollector:
     )
 
     def __init__(
-        self, request: PermitRequest, voters: Epoch, newest_hold_height: int = 0, transcript: Transcript | None = None
+        self,
+        request: PermitRequest,
+        voters: Epoch,
+        newest_hold_height: int = 0,
+        transcript: Transcript | None = None,
+        review_key: str = "",
     ) -> None:
         self.request = request
         self.transcript = transcript
@@ -82,6 +88,8 @@ class VerdictCollector:
         """The IDs of the voters that have not responded yet."""
         self.objections: dict[str, PermitVerdict] = {}
         """The deny and review verdicts, by voter."""
+        self._review_key = review_key
+        """The preimage of the request's `review`, which stays secret unless the verdicts require a review."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
         """The allow, limited and review verdicts, each as a batch and a position in that batch."""
@@ -182,7 +190,8 @@ class VerdictCollector:
                 return Permit(request, proofs)
             excerpts = (excerpt for batch, _ in self._verdicts.values() for excerpt in batch.excerpts)
             signed = (proof.verdict.excerpt for proof in proofs.values())
-            return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts))
+            review_key = "" if self.is_automatic else self._review_key
+            return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts), review_key=review_key)
         # The model reads the message, and an unreachable node is not why a call is denied or invalid.
         if self.outcome == _DENY:
             raise self._error(self._kind_of_denial(), self._denials)

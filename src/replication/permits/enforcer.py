@@ -372,8 +372,9 @@ class PermitEnforcer:
         status = self._require_running(call)
         if call.tool == CONNECT and not isinstance(call, ConnectionCall):
             raise _error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
-        random = os.urandom(32).hex()
-        withdrawal_key = random[32:]
+        random = os.urandom(48).hex()
+        withdrawal_key = random[32:64]
+        review_key = random[64:]
         transcript = None if call.transcript is None else limited(call.transcript)
         try:
             request = PermitRequest(
@@ -392,6 +393,7 @@ class PermitEnforcer:
                 Raw(call.request),
                 conversation_id(call.conversation),
                 self._claim(call),
+                withdrawal_hash(review_key),
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
@@ -402,9 +404,8 @@ class PermitEnforcer:
             raise _error(InvalidToolCallError, call, error) from error
         except ReplicationError as error:
             raise _error(PermitUnavailableError, call, error) from error
-        return Evaluation(
-            call, VerdictCollector(request, voters, newest_hold_height(status), transcript), withdrawal_key
-        )
+        collector = VerdictCollector(request, voters, newest_hold_height(status), transcript, review_key)
+        return Evaluation(call, collector, withdrawal_key)
 
     def _claim(self, call: ToolCall) -> Claim | None:
         if not self._replica or not call.step:

@@ -59,6 +59,7 @@ from replication.schema.records import (
     Leaf,
     PendingCall,
     Proposal,
+    ReviewKey,
     Signature,
     Tool,
     TranscriptHead,
@@ -132,7 +133,7 @@ VERDICT_RANKS: Final = {
 
 
 def withdrawal_hash(key: str) -> str:
-    """Return the value of `PermitRequest.withdrawal` for a secret key."""
+    """Return the value of `PermitRequest.withdrawal` or `PermitRequest.review` for a secret key."""
     return sha256(key.encode()).hexdigest()[:32]
 
 
@@ -154,6 +155,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
         claim: The claim of a replica to a call that can be resumed, or None.
+        review: The hash of a second such key. Until that key is revealed, no voter can propose the call for review.
     """
 
     cluster: Digest
@@ -171,6 +173,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     request: Raw = _EMPTY
     conversation: ConversationId = ""
     claim: Claim | None = None
+    review: WithdrawalHash = ""
 
     def __post_init__(self) -> None:
         if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
@@ -621,6 +624,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         request=shown.request,
         conversation=shown.conversation,
         claim=call.claim,
+        review=call.review,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")
@@ -670,12 +674,14 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
         verdicts: The signed verdicts, by voter name.
         certificate: The text of the decision certificate if the call had a proposal, otherwise "".
         excerpts: The excerpts that the verdicts sign, while the call waits for approvers. A valid permit has none.
+        review_key: The preimage of the request's `review` while the call waits for approvers, otherwise "".
     """
 
     request: PermitRequest
     verdicts: Annotated[dict[Name, VerdictProof], Meta(max_length=MAX_VOTERS)]
     certificate: str = ""
     excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_VOTERS)] = ()
+    review_key: ReviewKey = ""
 
     @property
     def arguments(self) -> dict[str, Any]:

@@ -103,6 +103,7 @@ PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
 TranscriptHead = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 WithdrawalHash = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
+ReviewKey = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 ExcerptDigest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 ProposalId = Annotated[str, Meta(pattern=r"\Aprop-(?:[0-9]{4}|[1-9][0-9]{4,14})\Z")]
 WithdrawalKey = Annotated[str, Meta(pattern=r"\A[!-~]{0,128}\Z")]
@@ -375,12 +376,13 @@ class PendingCall(CanonicalStruct, frozen=True):
     """The part of a `permit` proposal that ties it to one permit request, and that outlives the evidence.
 
     The proposal's `request_id` is the digest of the request, its `target` is the agent, and its `requested_by` is the
-    enforcement point. `tool`, `requested_ms`, `fixed_parts`, `withdrawal`, `transcript` and `claim` are the request's
-    fields of those names.
+    enforcement point. `tool`, `requested_ms`, `fixed_parts`, `withdrawal`, `transcript`, `claim` and `review` are the
+    request's fields of those names.
 
     Attributes:
         verdicts: At least a commit quorum of verdicts on the request, by voter.
         withdrawal_key: The preimage of `withdrawal` if the call was withdrawn before it was proposed, otherwise "".
+        review_key: The preimage of `review` if the enforcement point has sent the call to review, otherwise "".
     """
 
     tool: Tool
@@ -391,6 +393,8 @@ class PendingCall(CanonicalStruct, frozen=True):
     withdrawal_key: WithdrawalKey = ""
     transcript: TranscriptHead = ""
     claim: Claim | None = None
+    review: WithdrawalHash = ""
+    review_key: ReviewKey = ""
 
     @property
     def is_automatic(self) -> bool:

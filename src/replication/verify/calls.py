@@ -38,6 +38,10 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
         require(proof.verdict.epoch >= epoch.repaired, f"the verdict of {voter} is from before a clock repair")
     needed = commit_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
+    require(
+        call.is_automatic or call.review in ("", sha256(call.review_key.encode()).hexdigest()[:32]),
+        "the enforcement point did not send the call to review",
+    )
 
 
 def check_call_evidence(proposal: Proposal, disclosure: Disclosure | None, cluster: str) -> None:

@@ -19,7 +19,7 @@ from tests.integration.property.test_audit_log import CommandStream
 from tests.support.approvers import Phone, sample_approver_ledger
 from tests.support.bad_names import BAD_FAMILIES
 from tests.support.findings import explanation
-from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
+from tests.support.ledger_builder import REVIEW_KEY, LedgerBuilder, real_key, sample_ledger
 from tests.support.status_lists import (
     attest_head,
     build_status_list_files,
@@ -37,8 +37,8 @@ from replication.gate import cache
 from replication.gate.gate import Gate
 from replication.schema.epochs import Remove, RepairClock
 from replication.schema.genesis import build_genesis, parse_genesis
-from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
-from replication.schema.records import Revoke
+from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of, withdrawal_hash
+from replication.schema.records import Claim, Revoke
 from replication.schema.recovery import CarriedHold, Predecessor, number_holds
 from replication.schema.status_list import StatusList
 from replication.schema.voting_rules import ClusterRules
@@ -140,7 +140,18 @@ def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> No
 
 def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> None:
     builder = LedgerBuilder(key=real_key)
-    builder.approved_permit(builder.request("a/b", fixed_parts=2, previous="prop-0009", request=Raw(b'{"cwd":"/"}')))
+    request = builder.request(
+        "a/b",
+        fixed_parts=2,
+        previous="prop-0009",
+        transcript="c" * 64,
+        request=Raw(b'{"cwd":"/"}'),
+        conversation="ticket-7",
+        claim=Claim("a" * 32, "1" * 16),
+        review=withdrawal_hash(REVIEW_KEY),
+    )
+    assert set(json.loads(request.line)) >= set(request.__struct_fields__), "the page must rebuild every field"
+    builder.approved_permit(request)
     builder.block(builder.batch(builder.pending_call(builder.request(), withdrawal_key="secret")))
     builder.block(builder.batch(builder.pending_call(builder.request(withdrawal=""))))
     builder.decide("quarantine")
@@ -155,7 +166,7 @@ def test_verify_page_matches_python_verifier_on_calls_under_a_limit(page: Page) 
     excess = builder.limited(builder.request(), m1=VerdictValue.REVIEW, m4=None)
     verdict = replace(excess.verdicts["m1"].verdict, excess=True)
     excess.verdicts["m1"] = SignedVerdicts.by(builder.keys["m1"], builder.genesis.cluster, (verdict,)).proof(0)
-    for proposal in map(builder.pending_call, (builder.limited(builder.request()), excess)):
+    for proposal in map(builder.pending_call, (builder.limited(builder.request(review="0" * 32)), excess)):
         builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3", "m4"))
     texts = certificates(builder)
     assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved", "rejected"]

@@ -17,6 +17,7 @@ from replication._util.codec import decode
 from replication.api.messages import ApprovalStatus, WithdrawApprovalRequest
 from replication.errors import PermitDeniedError, PermitUnavailableError, UnavailableError
 from replication.node.rpc.approval_service import _recorded_status
+from replication.ordering.application import CommandError
 from replication.permits import automatic
 from replication.permits.approvals import Approvals
 from replication.permits.automatic import MAX_ATTEMPTS, AutomaticCalls
@@ -41,6 +42,7 @@ class ScriptedVoters(PermitEnforcer):
         self.gate = cast("Any", gate)
         self.transport = cast("Any", self)
         self._name = "gateway"
+        self._replica = ""
         self._cluster = builder.genesis.cluster
         self._automatic = AutomaticCalls(Approvals(cast("Any", self), builder.genesis))
 
@@ -111,3 +113,26 @@ def test_admit_repeats_a_call_only_after_it_ended_without_a_human(
         with pytest.raises(error):
             asyncio.run(admitting)
     assert (voters.fates, voters.builder.store.state.open) == ([], {})
+
+
+@pytest.mark.parametrize("third", [VerdictValue.LIMITED, None])
+def test_proposer_opens_a_review_only_if_the_enforcer_lacks_a_quorum_without_objection(
+    third: VerdictValue | None,
+) -> None:
+    """The voter m4 objects, and proposes the call without a verdict of m3, which has either answered or is down."""
+    voters = ScriptedVoters([])
+    builder = voters.builder
+    collector = voters._new_evaluation(ToolCall(agent="support", tool="refund", arguments=b"{}"), "").collector
+    for voter, proof in builder.limited(collector.request, m3=third, m4=VerdictValue.REVIEW).verdicts.items():
+        collector.add(voter, SignedVerdicts((proof.verdict,), proof.signature), 0)
+    if third is None:
+        collector.fail("m3", "down")
+    permit = collector.permit()
+    permit.verdicts.pop("m3", None)
+    proposal = builder.pending_call(permit, by="m4")
+    if third is not None:
+        with pytest.raises(CommandError):
+            builder.block(builder.batch(proposal))
+        proposal = builder.pending_call(collector.permit())
+    builder.block(builder.batch(proposal))
+    assert builder.store.state.open[proposal.digest].proposal.is_automatic_call == (third is not None)
