@@ -24,6 +24,7 @@ from replication.issuer import workloads
 from replication.issuer.connection import IssuerConnection
 from replication.issuer.directory import DAY_MS, IssuerDirectory
 from replication.issuer.errors import IssuerUnavailableError, TokenMismatchError, TokenUnknownError
+from replication.issuer.joining import JoinOptions, join
 from replication.issuer.messages import Admission
 from replication.issuer.tokens import Token, parse_token
 
@@ -54,8 +55,8 @@ class Workload:
         self.file = cluster.root / f"{name}.jwt"
         self.file.write_text(signer.token(self.audience))
 
-    def join(self, directory: Path) -> Result:
-        options = ("--service-account-token", self.file, "--dir", directory)
+    def join(self, directory: Path, *flags: str) -> Result:
+        options = ("--service-account-token", self.file, "--dir", directory, *flags)
         return self.cluster.run("join", self.token.text, *options, check=False)
 
     def can_renew(self, directory: Path) -> bool:
@@ -74,12 +75,21 @@ async def apply(token: Token, file: Path | None) -> bytes:
 
 
 def test_join_of_many_pods_gives_short_certificates_and_stores_nothing(
-    cluster: IssuedCluster, signer: TokenSigner
+    cluster: IssuedCluster, signer: TokenSigner, tmp_path: Path
 ) -> None:
     workload = Workload(cluster, signer, "many")
+    pods = [
+        JoinOptions(tmp_path / str(number), workload.token.text, service_account_token=str(workload.file), waits=True)
+        for number in range(100)
+    ]
+
+    async def join_at_once() -> None:
+        await asyncio.gather(*(join(pod, print) for pod in pods))
+
     before = IssuerDirectory(cluster.issuer_dir).registry_file.read_bytes()
-    for _ in range(50):
-        certificate = asyncio.run(apply(workload.token, workload.file))
+    asyncio.run(join_at_once())
+    for pod in pods:
+        certificate = credential_paths(pod.directory, Role.ENFORCER).certificate.read_bytes()
         identity = pki.identity_from_certificate(certificate)
         assert (identity.role, identity.name, identity.agents) == (Role.ENFORCER, "many", ("crew",))
         assert pki.lifetime(certificate) == dt.timedelta(hours=1)
@@ -101,6 +111,17 @@ def test_join_with_an_edited_token_or_without_a_service_account_is_refused(
         with pytest.raises(error):
             asyncio.run(apply(replace(workload.token, **changes), file))
     assert "--service-account-token" in cluster.run("join", workload.token.text, "--dir", tmp_path, check=False).stderr
+
+
+def test_repeated_join_with_another_token_path_needs_rejoin(
+    cluster: IssuedCluster, signer: TokenSigner, tmp_path: Path
+) -> None:
+    workload = Workload(cluster, signer, "moving")
+    assert [workload.join(tmp_path).code for _ in range(2)] == [0, 0]
+    workload.file = workload.file.rename(workload.file.with_suffix(".moved"))
+    assert "--rejoin" in workload.join(tmp_path).stderr
+    assert workload.join(tmp_path, "--rejoin").code == 0
+    assert workload.can_renew(tmp_path)
 
 
 def test_renewal_needs_a_valid_token_and_the_record(

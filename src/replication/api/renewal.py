@@ -237,7 +237,7 @@ class Renewer:
         """Request, check and install a new certificate, which must improve on `current`."""
         paths = self.paths
         authorities = new_authorities or read_file(paths.ca_bundle, MAX_PEM_BYTES, RenewalError)
-        issuer = _read_issuer_file(self.directory)
+        issuer = read_issuer_file(self.directory)
         address = issuer.address
         headers = issuer_headers(issuer.service_account_token, RenewalError)
         signing_key = SigningKey.load(paths.signing_key) if self._identity.role in SIGNING_ROLES else None
@@ -357,10 +357,15 @@ def is_replica(directory: Path) -> bool:
     Raises:
         RenewalError: The directory's record of its issuer is invalid.
     """
-    return (directory / ISSUER_FILE).exists() and _read_issuer_file(directory).service_account_token is not None
+    return (directory / ISSUER_FILE).exists() and read_issuer_file(directory).service_account_token is not None
 
 
-def _read_issuer_file(directory: Path) -> IssuerFile:
+def read_issuer_file(directory: Path) -> IssuerFile:
+    """Return the settings with which a directory that has joined renews its certificate.
+
+    Raises:
+        RenewalError: The file is missing or invalid.
+    """
     file = directory / ISSUER_FILE
     try:  # An operator edits this file if the issuer moves, so any formatting is accepted.
         issuer = msgspec.json.decode(read_file(file, MAX_RENEWAL_BYTES, RenewalError), type=IssuerFile)

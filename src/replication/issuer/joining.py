@@ -33,6 +33,7 @@ from replication.admin.enrollment.enrollment_files import (
 )
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.api.credentials import credential_paths, install_certificate, read_key_pair
+from replication.api.renewal import read_issuer_file
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE, IssuerFile
@@ -529,6 +530,9 @@ def _configure_joined(options: JoinOptions) -> JoinResult:
     identity = result.identity
     check_role(options, identity.role, f"{directory} belongs to {identity.role.value} {identity.name}")
     _check_cluster(options, identity.cluster, str(directory))
+    path = options.service_account_token
+    if path is not None and path != read_issuer_file(directory).service_account_token:
+        raise TokenMismatchError(f"{directory} did not join with the service account token {path}. Add --rejoin.")
     with contextlib.suppress(TokenMalformedError):
         token = options.read_token()
         _require_token_for(directory, result, token)
