@@ -23,7 +23,9 @@ Ending a hold must take at least as many approvals as imposing one, and control 
 everything else.
 """
 
-MAX_ACTIVE_PROPOSALS: Final = 100_000
+MAX_ACTIVE_PROPOSALS: Final = 10_000
+"""A faulty voter can make all its proposals expire in one block, which must fit into one line of an export."""
+
 MAX_PENDING_CALLS: Final = 10_000
 MAX_ATTESTATION_INTERVAL_MS: Final = 10_000
 MAX_AUDIT_LOG_MIB: Final = 2**24
@@ -87,7 +89,7 @@ class ClusterRules:
     allow_vote_change: bool = False
     """Whether a voter may change its vote while a proposal is open."""
     max_active_proposals: int = 100
-    """The maximum number of open proposals, from 1 to 100,000.
+    """The maximum number of open proposals, from 1 to 10,000.
 
     The limit is divided equally among the voters, and a voter cannot use another voter's quota. Proposals from each of
     a voter's reserves are counted separately. `acp` sets this key to 10,000 when it creates a cluster.

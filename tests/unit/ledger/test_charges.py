@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 ROUNDS = 12
 CLIENT = "c" * 64
-RULES = replace(OPEN_ENDED, max_active_proposals=100_000, allow_vote_change=True)
+RULES = replace(OPEN_ENDED, max_active_proposals=10_000, allow_vote_change=True)
 
 
 @pytest.fixture
