@@ -16,7 +16,7 @@ from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
 from replication.ledger.state import BlockContext, FieldKind, State, declared_fields
 from replication.schema.epochs import Remove
-from replication.schema.records import NO_EVIDENCE, Vote
+from replication.schema.records import NO_EVIDENCE, Claim, Vote
 from replication.storage.database import Snapshot, Store
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -96,7 +96,8 @@ def test_snapshot_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None
 def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
-    builder.block(builder.batch(builder.proposal(), builder.pending_call(builder.request())))
+    claimed = builder.request(claim=Claim("a" * 32, "1" * 16))
+    builder.block(builder.batch(builder.proposal(), builder.pending_call(claimed)))
     builder.block(builder.batch(builder.pending_call(builder.limited(builder.request()))))
     running = builder.store.state
     restarted = Store.attach(builder.store._connection, builder.genesis).state

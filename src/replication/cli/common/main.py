@@ -333,7 +333,7 @@ COMMANDS: Final[Commands] = {
             ".operations.admin_issuer:create",
             "Create the issuer of a new or an existing cluster.",
         ),
-        "admin issuer token": (".operations.admin_issuer:token", "Create a single-use join token for one host."),
+        "admin issuer token": (".operations.admin_issuer:token", "Create a join token for a host or service account."),
         "admin issuer readmit": (
             ".operations.admin_issuer:readmit",
             "Let a host that has lost its directory join once more with its used token.",

@@ -173,7 +173,7 @@ def token(
     ] = None,
     replace: Annotated[bool, "Let the token take over a name that is in use."] = False,
 ) -> CommandResult:
-    """Create a join token for one host, or for the pods of a Kubernetes service account.
+    """Create a join token for a host or service account.
 
     The roles are node, executor, enforcer (an agent host), viewer, operator and admin. A token grants a TLS
     certificate, never membership: the voters approve each new node or executor. A host's token works once, and the
