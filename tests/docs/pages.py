@@ -49,6 +49,7 @@ def links(page: Path) -> Iterator[str]:
             yield from re.findall(r'(?:href|src|srcset)="([^"]+)"', token.content)
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for the headings of a page."""
     page_tokens = tokens(page)

@@ -11,6 +11,7 @@ from tests.docs.reference.pages import render_all, stale_pages
 from replication.cli.common.main import ExitCode
 
 
+@pytest.mark.slow
 def test_reference_pages_match_code() -> None:
     assert stale_pages(render_all()) == [], "Run `make reference`."
 

@@ -29,6 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_hook_example_allows_denies_and_waits_for_approval(cluster: Cluster, tmp_path: Path) -> None:
     with running_sidecar(cluster, "--agent", "claude-code", address=f"unix:{cluster.directory}/s") as sidecar:
         command = [sys.executable, str(ROOT / "deploy/examples/agents/hook_demo.py")]
@@ -45,6 +46,7 @@ def test_hook_example_allows_denies_and_waits_for_approval(cluster: Cluster, tmp
     assert approved == "git push --force: permitted"
 
 
+@pytest.mark.slow
 def test_hook_approved_large_write_runs_once_and_only_on_same_file(cluster: Cluster, tmp_path: Path) -> None:
     arguments = {"file_path": "link", "content": "x" * 70_000}
     event = {"hook_event_name": "BeforeTool", "session_id": "s", "tool_name": "write_file", "tool_input": arguments}

@@ -112,6 +112,7 @@ def unquoted_paths(source: str) -> list[str]:
     return unquoted
 
 
+@pytest.mark.slow
 def test_suggested_shell_commands_quote_their_paths() -> None:
     modules = (ROOT / "src" / "replication").rglob("*.py")
     assert [(path.name, value) for path in modules for value in unquoted_paths(path.read_text("utf-8"))] == []

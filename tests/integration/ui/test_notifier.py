@@ -100,6 +100,7 @@ async def run(client: FakeClient, state: Path, *approvers: Webhook, until: Calla
         await work
 
 
+@pytest.mark.slow
 def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_path: Path) -> None:
     state = tmp_path / "notify.state"
 

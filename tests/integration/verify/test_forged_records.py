@@ -73,6 +73,7 @@ def _changed(entry: Entry, path: tuple[Any, ...], new: Any) -> Entry | None:
         return None
 
 
+@pytest.mark.slow
 def test_verify_export_with_any_entry_value_forged_fails() -> None:
     seen: dict[Any, set[Any]] = defaultdict(set)
     for entry in builder().entries():

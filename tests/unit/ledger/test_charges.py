@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from msgspec import Raw
@@ -22,6 +23,8 @@ from replication.schema.epochs import UpdateRules
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.records import MAX_ITEMS, NewView, Proposal, Revoke, VerdictRoot, Vote
 from replication.schema.restrictions import Restriction
+from replication.schema.voting_rules import MAX_ACTIVE_PROPOSALS, MAX_PENDING_CALLS
+from replication.verify.export import MAX_LINE_BYTES
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -181,3 +184,15 @@ def test_longest_entries_fit_the_lengths_that_admission_assumes(builder: LedgerB
     assert len(rooted.line) + digits <= len(encode(root)) + charges.ENTRY_FIELDS_BYTES <= charges.ROOT_ENTRY
     revocation = builder.relay(Phone(builder.genesis.cluster, CLIENT, key=FastKey).revokes("prop-0001"), voter)
     assert len(encode(revocation)) + charges.ENTRY_FIELDS_BYTES + digits <= charges.REVOCATION_ENTRY
+
+
+@pytest.mark.parametrize("deadline", ["window_ms", "expiry_ms"])
+def test_block_that_ends_all_proposals_of_faulty_voters_fits_an_export_line(deadline: str) -> None:
+    """Faulty voters have less than a third of the slots for calls, for proposals and for each of two reserves."""
+    sample, most = 100, (MAX_PENDING_CALLS + 3 * MAX_ACTIVE_PROPOSALS) // 3
+    builder = LedgerBuilder(rules=RULES)
+    options: dict[str, Any] = {deadline: 3_600_000}
+    builder.block(builder.batch(*(builder.proposal(target="x" * 200, **options) for _ in range(sample))))
+    assert len(builder.store.state.open) == sample
+    assert not builder.block(after_ms=7_200_000).state.open
+    assert len(builder.export()[-1]) / sample * most < MAX_LINE_BYTES

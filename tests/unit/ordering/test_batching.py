@@ -141,6 +141,7 @@ def test_message_count_grows_linearly_with_cluster_size() -> None:
     assert {len(core.in_contact(world.host(0).local_ms())) for core in world.cores} == {12}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["agreed", "split"])
 def test_non_voting_proposer_reduces_throughput_by_at_most_half(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def decide(host: Host, _core: Any, digest: str, about: str) -> None:
