@@ -1,4 +1,4 @@
-"""Two built-in fault scenarios on real clusters, with their output files. tests/system runs more scenarios."""
+"""A built-in fault scenario on a real cluster, with its output files. tests/system and the guide run others."""
 
 from __future__ import annotations
 
@@ -15,12 +15,9 @@ from replication.cli.common.main import ExitCode
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("name", ["storage-tampered", pytest.param("coordinator-killed", marks=pytest.mark.slow)])
-def test_built_in_scenario_passes_and_writes_its_files(
-    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_built_in_scenario_passes_and_writes_its_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "run"
-    code = main(["run", name, "--output-dir", str(directory), "--json"])
+    code = main(["run", "storage-tampered", "--output-dir", str(directory), "--json"])
     captured = capsys.readouterr()
     assert captured.out, captured.err
     run = json.loads(captured.out)["runs"][0]
