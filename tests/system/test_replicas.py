@@ -107,7 +107,7 @@ def test_largest_workload_works_refuses_another_replica_and_spares_other_workloa
     small = ToolCall(agent=agent, tool="pay", arguments=b'{"amount":1}')
     large = ToolCall(agent=agent, tool="pay", arguments=b'{"amount":2000}', idempotency_key="k", step="k")
 
-    async def scale() -> None:
+    async def scale(cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:
             replicas = []
             for _ in range(MAX_REPLICAS):
@@ -132,4 +132,4 @@ def test_largest_workload_works_refuses_another_replica_and_spares_other_workloa
             await asyncio.to_thread(until, lambda: all(replica.gate.check(agent).holds for replica in replicas))
 
     with bank_cluster(tmp_path, 60, nodes=1) as cluster:
-        asyncio.run(scale())
+        asyncio.run(scale(cluster))

@@ -206,7 +206,7 @@ class PermitEnforcer:
         self._store_thread.shutdown(wait=False)
 
     async def _withdraw_all(self) -> None:
-        """Withdraw the undecided calls, which nobody could run, so that other replicas can request them again."""
+        """Withdraw the undecided calls, which can no longer run, so that other replicas can request them again."""
         for submitter in self._submitters.values():
             submitter.cancel()
         try:

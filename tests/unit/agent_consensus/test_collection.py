@@ -119,7 +119,7 @@ def test_history_insert_precedes_the_later_entries() -> None:
 
 def test_function_with_default_declares_its_required_parameters_too() -> None:
     enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
-    (entry,) = FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), []).current("") or ()
+    (entry,) = list(FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), []).current("") or ())
     assert json.loads(entry.text)["parameters"]["properties"] == {"to": {}, "cc": {"default": None}}
 
 
