@@ -3,6 +3,8 @@
 A restart would hide a leak, so faults only pause `SURVIVORS`, and never touch the first sidecar. The nodes have the
 smallest caches that they accept. A sidecar's cache has a fixed size, so each conversation has a new agent, whose
 transcripts expire after 15 minutes. The new names also expose any state that is kept for each agent.
+
+Several caches would take hours to fill at the pace of the run, so a faster warm-up comes first.
 """
 
 from __future__ import annotations
@@ -46,6 +48,15 @@ CALLS_PER_SECOND = 6
 CONVERSATIONS = 100
 SURVIVORS = ("node-1", "node-2")
 VICTIMS = ("node-3", "node-4")
+
+SHARES = 6
+"""The number of conversations at the busier sidecar for each conversation at the other sidecar."""
+
+WARM_UP_SECONDS = 1800
+"""The planned time of the warm-up, or half the time of a run that is shorter than an hour.
+
+The warm-up makes 64,800 calls. A node's caches of recent audit entries and of ballots are full after about 50,000.
+"""
 
 CYCLE_SECONDS = 600
 """The time in which every fault occurs once. A shorter run has one faster cycle."""
@@ -151,6 +162,7 @@ class SoakRun:
         samples: The use of resources over time, by the names of `RunningFleet.usage`.
         injected: The number of times that each fault has occurred.
         plans: The number of the harness's calls that completed each plan.
+        started_ms: The time at which the run began, after the warm-up.
         data: The history and the audit logs, once the run has ended.
     """
 
@@ -159,7 +171,7 @@ class SoakRun:
     def __init__(self, fleet: RunningFleet, seconds: float) -> None:
         survivor, victim = fleet.hosts
         self.seconds = seconds
-        self.load = Load([*6 * [survivor], victim], CONVERSATIONS, lambda _, number: f"agent-{number}")
+        self.load = Load([*SHARES * [survivor], victim], CONVERSATIONS, lambda _, number: f"agent-{number}")
         self.faults = Faults(fleet)
         self.samples = defaultdict[str, list[Usage]](list)
         self.injected = Counter[str]()
@@ -167,7 +179,7 @@ class SoakRun:
         self._fleet = fleet
         self._cycle_seconds = min(CYCLE_SECONDS, seconds)
         self._fault_periods: list[tuple[float, float]] = []
-        self._started = time.monotonic()
+        self.started_ms = now_ms()
 
     @property
     def survivors(self) -> dict[str, list[Usage]]:
@@ -190,7 +202,7 @@ class SoakRun:
 
     @property
     def _elapsed(self) -> float:
-        return time.monotonic() - self._started
+        return (now_ms() - self.started_ms) / 1000
 
     def _until_end(self, items: Iterable[T]) -> Iterator[T]:
         """Yield items until the time is up. A short run continues until it has had every fault and every plan."""
@@ -279,9 +291,27 @@ class SoakRun:
         )
 
 
+async def warm_up(fleet: RunningFleet, seconds: float) -> None:
+    """Fill the caches with the calls of `seconds` at `SHARES` times the pace of the run.
+
+    The sidecar that will be killed takes the additional calls. In the other sidecar, their transcripts would expire
+    during the run, and the freed memory would hide a leak.
+    """
+    survivor, victim = fleet.hosts
+    load = Load([*SHARES * [victim], survivor], CONVERSATIONS, lambda _, number: f"warm-up-{number}")
+    load.age(CONVERSATION_CALLS)
+    calls_per_second = SHARES * CALLS_PER_SECOND
+    calls = round(calls_per_second * seconds)
+    print(f"Warming up with {calls} calls, which take at least {seconds / 60:g} minutes.", flush=True)
+    async with asyncio.timeout(2 * seconds + OVERTIME_SECONDS):
+        await load.run(islice(mixed_calls(), calls), calls_per_second)
+    assert load.diverted.total() <= calls / 100, load.diverted
+
+
 async def soak(directory: Path, seconds: float, samples_file: Path) -> SoakRun:
     """Run a cluster in `directory` for `seconds`, and write the samples to a CSV file as they are taken."""
     async with running_fleet(directory, sidecars=2, memory_mib=440, permits=PermitSettings(max_log_mib=16)) as fleet:
+        await warm_up(fleet, min(WARM_UP_SECONDS, seconds / 2))
         run = SoakRun(fleet, seconds)
         await run.run(samples_file)
     return run

@@ -59,7 +59,7 @@ def test_soak_did_at_least_half_of_each_kind_of_work(run: SoakRun) -> None:
 def test_soak_kept_working_until_its_end(run: SoakRun) -> None:
     """A cluster that stalls has level resources too."""
     times = [step.end_ms for call in run.data.calls for step in call.find(Event.RAN)]
-    last_third_ms = min(times) + 1000 * run.seconds * 2 / 3
+    last_third_ms = run.started_ms + 1000 * run.seconds * 2 / 3
     assert sum(time_ms > last_third_ms for time_ms in times) >= CALLS_PER_SECOND * run.seconds / 3 / 2
 
 
@@ -68,7 +68,7 @@ def test_soak_never_restarted_one_process_of_each_kind(run: SoakRun) -> None:
     assert any(name.startswith("policy") for name in run.survivors)
 
 
-@pytest.mark.skipif(MINUTES < 60, reason="NOT RUN: the caches need the first half of an hour to fill")
+@pytest.mark.skipif(MINUTES < 60, reason="NOT RUN: the caches need the warm-up and half an hour to fill")
 @pytest.mark.parametrize("resource", PLATEAUS)
 def test_soak_resource_levels_off(run: SoakRun, resource: str) -> None:
     series = {name: [getattr(sample, resource) for sample in samples] for name, samples in run.survivors.items()}

@@ -13,7 +13,7 @@ from typing import Final
 from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
 
 MAX_VERDICTS: Final = 16_384
-"""The number of remembered verdicts at which older ones are evicted. They take about 5 MB."""
+"""The number of remembered verdicts at which older ones are evicted. They take about 7 MB."""
 
 STRICTNESS: Final = {VerdictValue.ALLOW: 0, VerdictValue.LIMITED: 1, VerdictValue.REVIEW: 2, VerdictValue.DENY: 3}
 """The rank of each verdict that can become a vote. Of several verdicts on one request, the strictest counts."""
