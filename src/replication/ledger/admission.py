@@ -33,7 +33,7 @@ from replication.ledger.governance import MAX_OPEN_CHANGES
 from replication.ledger.grants import grant_error
 from replication.ordering.application import Body, Command, CommandError
 from replication.ordering.equivocation import statements_conflict
-from replication.ordering.limits import MAX_COMMAND_BYTES
+from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.grants import VALUE_FORM, value_in
 from replication.schema.records import (
@@ -362,7 +362,7 @@ def require_valid_equivocation(proof: Equivocation, epoch: Epoch, cluster: str, 
 
 
 class Admission:
-    """A bounded cache of admitted commands, which avoids parsing and verifying the same command twice."""
+    """An LRU cache of admitted commands, which avoids parsing and verifying the same command twice."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
@@ -376,8 +376,10 @@ class Admission:
             CommandError: The command fails an admission check.
         """
         command = self._known.get(raw)
-        if command is not None and command.verified == epoch.number:
-            return command
+        if command is not None:
+            self._known.move_to_end(raw)  # The commands of a block must not evict each other.
+            if command.verified == epoch.number:
+                return command
         is_new = command is None
         command = command or read_command(raw)
         require_valid_author(command, epoch, self._cluster, keys_since)
@@ -402,5 +404,9 @@ class Admission:
                 self._size -= command.size
 
 
-_CACHE_BYTES: Final = 32 * 1024 * 1024
-"""The capacity of the admission cache in bytes. It is several times the amount that correct voters have in flight."""
+_CACHE_BYTES: Final = 2 * MAX_BLOCK_BYTES
+"""The capacity of the admission cache, by `Command.size`: the current block and the commands for the next block.
+
+Parsed commands take about six times their size. Every node fills the cache, because some commands are never committed,
+such as a vote that arrives after the decision.
+"""
