@@ -25,8 +25,12 @@ SERIES: dict[str, tuple[str, Callable[[float], float], bool]] = {
 """A resource, its use as a function of the minute, and whether that use levels off."""
 
 LEAKING_PROGRAM = """
-import os, threading
+import mmap, os, tempfile, threading
+file = tempfile.TemporaryFile()
+file.truncate(2**24)
+mapped = mmap.mmap(file.fileno(), 0)
 input("\\n")
+mapped.find(b"x")  # This makes the pages of the file resident, which is no leak.
 leaked = b"x" * 2**25, os.pipe(), threading.Thread(target=threading.Event().wait, daemon=True).start()
 input("\\n")
 """

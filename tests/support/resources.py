@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +12,13 @@ from typing import NamedTuple
 
 
 class Usage(NamedTuple):
-    """The total use of some processes. `pid` is the process that has used the most CPU time, or 0 without any."""
+    """The total use of some processes.
+
+    Attributes:
+        pid: The process that has used the most CPU time, or 0 without any.
+        memory_mib: The anonymous memory, resident or swapped. Mapped files do not count, because the kernel drops their
+            pages at any time, which would hide a leak.
+    """
 
     pid: int
     cpu_seconds: float
@@ -34,7 +41,8 @@ def usage_of(pids: Iterable[int]) -> Usage:
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # A zombie's files belong to root.
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
             cpu_seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-            memory_mib = int(fields[21]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+            sizes_kib = re.findall(r"(?:RssAnon|VmSwap):\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+            memory_mib = sum(map(int, sizes_kib)) / 1024
             files = len(list(Path(f"/proc/{pid}/fd").iterdir()))
             usages.append(Usage(pid, cpu_seconds, memory_mib, files, threads=int(fields[17])))
     return Usage(
