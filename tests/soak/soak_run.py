@@ -52,10 +52,12 @@ VICTIMS = ("node-3", "node-4")
 SHARES = 6
 """The number of conversations at the busier sidecar for each conversation at the other sidecar."""
 
-WARM_UP_SECONDS = 1800
-"""The planned time of the warm-up, or half the time of a run that is shorter than an hour.
+WARM_UP_SECONDS = 3600
+"""The planned time of the warm-up, unless the run itself is shorter.
 
 The warm-up makes 64,800 calls. A node's caches of recent audit entries and of ballots are full after about 50,000.
+A sidecar's hash tables of `MAX_SENT_HEADS` grow for the last time, by 4 MiB, after 21,845 of its own calls. The busier
+sidecar reaches that number about ten minutes after the warm-up.
 """
 
 CYCLE_SECONDS = 600
@@ -292,15 +294,17 @@ class SoakRun:
 
 
 async def warm_up(fleet: RunningFleet, seconds: float) -> None:
-    """Fill the caches with the calls of `seconds` at `SHARES` times the pace of the run.
+    """Fill the caches with the calls of `seconds` at three times the pace of the run.
 
     The sidecar that will be killed takes the additional calls. In the other sidecar, their transcripts would expire
     during the run, and the freed memory would hide a leak.
     """
     survivor, victim = fleet.hosts
-    load = Load([*SHARES * [victim], survivor], CONVERSATIONS, lambda _, number: f"warm-up-{number}")
+    speedup = 3
+    hosts = SHARES * [survivor] + (speedup * (SHARES + 1) - SHARES) * [victim]
+    load = Load(hosts, CONVERSATIONS, lambda _, number: f"warm-up-{number}")
     load.age(CONVERSATION_CALLS)
-    calls_per_second = SHARES * CALLS_PER_SECOND
+    calls_per_second = speedup * CALLS_PER_SECOND
     calls = round(calls_per_second * seconds)
     print(f"Warming up with {calls} calls, which take at least {seconds / 60:g} minutes.", flush=True)
     async with asyncio.timeout(2 * seconds + OVERTIME_SECONDS):
@@ -311,7 +315,7 @@ async def warm_up(fleet: RunningFleet, seconds: float) -> None:
 async def soak(directory: Path, seconds: float, samples_file: Path) -> SoakRun:
     """Run a cluster in `directory` for `seconds`, and write the samples to a CSV file as they are taken."""
     async with running_fleet(directory, sidecars=2, memory_mib=440, permits=PermitSettings(max_log_mib=16)) as fleet:
-        await warm_up(fleet, min(WARM_UP_SECONDS, seconds / 2))
+        await warm_up(fleet, min(WARM_UP_SECONDS, seconds))
         run = SoakRun(fleet, seconds)
         await run.run(samples_file)
     return run
