@@ -598,7 +598,7 @@ def test_removal_leaves_only_the_backups(deployment: Deployment) -> None:
         assert "/opt/acp" not in host.output("ps -eww -o args")
 
     guide.run("Remove systemd hosts", blocks=[1], hosts={"On every host": hosts})
-    leftovers = "find /etc /opt /usr/local /var/lib -name acp -o -name 'acp[-.]*'"
+    leftovers = "find /etc /opt /usr/local /var/lib -name acp -o -name 'acp[-.]*' -o -name enforcer.key"
     for host in hosts:
         assert host.output(leftovers) == ""
         assert not host.succeeds("grep ^acp /etc/passwd /etc/group")
