@@ -168,7 +168,7 @@ def test_rolling_restart_that_waits_for_readiness_refuses_no_permit(cluster: Clu
     def request_permits() -> None:
         permits = cluster.permits()
         while not finished.wait(0.02):
-            permits.permit("agent-7", "read_file", {})
+            permits.permit("reader", "read_file", {}, wait=False)  # Another test gives agent-7 a stricter policy.
 
     with ThreadPoolExecutor(1) as threads:
         requesting = threads.submit(request_permits)
