@@ -271,6 +271,14 @@ def test_forged_state_is_not_installed(builder: LedgerBuilder) -> None:
             installed(builder, forged)
 
 
+def test_state_with_a_forged_commit_certificate_is_not_installed(builder: LedgerBuilder) -> None:
+    """The state's digest omits the signatures, because nodes can hold different quorums for one block."""
+    archive_all(builder)
+    first, second, *_ = map(encode, builder.committed[0].certificate.signatures.values())
+    with pytest.raises(VerificationError, match="signature"):
+        installed(builder, [line.replace(first, second) for line in state_of(builder)])
+
+
 def test_endless_state_ends_at_the_approved_length(builder: LedgerBuilder) -> None:
     archive_all(builder)
     junk = repeat(encode(SnapshotPart("x" * 10_000)), 100)

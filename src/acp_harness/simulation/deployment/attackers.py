@@ -364,9 +364,11 @@ class VoterAttacker(Attacker):
         close = partial(Close, self._cluster.genesis.cluster, proposal=proposal.digest)
         with suppress(ReplicationError):
             await driver.ask(lambda ticket, now_ms: driver.core.submit_record(ticket, close, now_ms))
-        invented, disclosure = proposal_for(Permit(structs.replace(permit.request, tool=INVENTED_TOOL), {}), *context)
+        invented, evidence = proposal_for(Permit(structs.replace(permit.request, tool=INVENTED_TOOL), {}), *context)
         verdicts = proposal.call and structs.replace(proposal.call, tool=INVENTED_TOOL)
-        await self._propose(structs.replace(invented, call=verdicts), disclosure)
+        # With the real call's excerpts, only the signatures reveal the forgery.
+        evidence = structs.replace(evidence, excerpts=disclosure.excerpts)
+        await self._propose(structs.replace(invented, call=verdicts, evidence=evidence.salted), evidence)
 
     async def _propose_unexplained(self, proposal: Proposal, disclosure: Disclosure) -> None:
         engine = self._cluster.engine
