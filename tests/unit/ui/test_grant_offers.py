@@ -41,7 +41,8 @@ def test_choices_with_a_new_proposal_leave_every_open_dialog_unchanged() -> None
 
 @pytest.mark.parametrize("confirmed", [None, EVE.until(5), ANN.until(9)])
 def test_find_grant_with_the_id_of_another_proposal_fails(confirmed: Grant | None) -> None:
-    console = Console(Mock(ask=AsyncMock(return_value=Mock(grant=confirmed))), "http://localhost", Mock())
+    proposal = Mock(grant=confirmed, approved=True, approvals=())
+    console = Console(Mock(ask=AsyncMock(return_value=proposal)), "http://localhost", Mock())
     with pytest.raises(HTTPException):
         asyncio.run(console.find_grant("prop-0002", ANN.until(5), ["node-1"]))
 
