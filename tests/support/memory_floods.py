@@ -56,8 +56,8 @@ def peak_mib(cluster: Cluster) -> list[int]:
     return [int(kib) // 1024 for status in statuses for kib in re.findall(r"VmHWM:\s*(\d+)", status)]
 
 
-def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
-    """Request `mib` permits as a new enforcement point, each with its own transcript of one MiB, and disconnect."""
+def upload(cluster: Cluster, enforcer: str, mib: int, texts: list[str] = _TEXTS) -> list[PermitVerdict]:
+    """Request `mib` permits as a new enforcement point, each with its own transcript of `texts`, and disconnect."""
     outbox = SimpleQueue[bytes | None]()
     verdicts = list[PermitVerdict]()
     with cluster.channel(cluster.issue(Role.ENFORCER, enforcer, agents=("*",))) as channel:
@@ -66,9 +66,9 @@ def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
         batches = filter(None, (RequestPermitsResponse.FromString(raw).verdicts for raw in call))
         try:
             for number in range(mib):
-                # The origin check reads only trusted text, and a few such transcripts suffice to fill its cache.
+                # The origin check indexes only trusted text, which is slow.
                 kind = EntryKind.RESULT if number % 20 else EntryKind.USER
-                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}", kind):
+                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}", kind, texts):
                     outbox.put(message.SerializeToString())
                 verdicts.extend(decode(next(batches), SignedVerdicts).verdicts)
         finally:
@@ -76,20 +76,23 @@ def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
     return verdicts
 
 
-def _messages(cluster: Cluster, enforcer: str, agent: str, kind: EntryKind) -> Iterator[RequestPermitsRequest]:
-    entries = [TranscriptEntry(kind, text, "read", agent) for text in _TEXTS]
+def _messages(
+    cluster: Cluster, enforcer: str, agent: str, kind: EntryKind, texts: list[str]
+) -> Iterator[RequestPermitsRequest]:
+    entries = [TranscriptEntry(kind, text, "read", agent) for text in texts]
     head = Transcript().extend(entries).head
     request = request_for(
         cluster.genesis.cluster, time.time_ns() // 10**6, enforcer=enforcer, agent=agent, transcript=head
     )
     yield RequestPermitsRequest(requests=[request.line])
-    for entry in entries:
+    lines = b"".join(json.encode(entry) + b"\n" for entry in entries)
+    for start in range(0, len(lines), ENTRY_BYTES):
         part = TranscriptPart(
             request=request.digest,
             account=agent,
-            base=EMPTY_HEAD if entry is entries[0] else "",
-            entries=json.encode(entry) + b"\n",
-            is_last=entry is entries[-1],
+            base="" if start else EMPTY_HEAD,
+            entries=lines[start : start + ENTRY_BYTES],
+            is_last=start + ENTRY_BYTES >= len(lines),
         )
         yield RequestPermitsRequest(transcripts=[part])
 

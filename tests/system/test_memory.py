@@ -10,6 +10,8 @@ from tests.support.memory_floods import peak_mib, send_unfinished_messages, sing
 from tests.support.permit_streams import stream_to
 
 from replication.cli.common.main import ExitCode
+from replication.node.setup.memory import WORKER_MIB
+from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster
@@ -31,7 +33,11 @@ def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_me
     (file := tmp_path / "policy.toml").touch()
     with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.FILE, str(file))) as cluster:
         upload_from_many(cluster, 50, 1, 1)
-        assert sum(peak_mib(cluster)) <= LEAST_MIB
+        # The origin check keeps each conversation's last user message. This one takes four bytes per character.
+        for number in range(200):
+            upload(cluster, f"talker-{number}", 1, ["\N{GRINNING FACE}" + "x" * MAX_ENTRY_CHARACTERS])
+        # The processes for proposals and for a reload are not running, so their memory must still be free.
+        assert sum(peak_mib(cluster)) <= LEAST_MIB - 2 * WORKER_MIB
 
 
 @pytest.mark.parametrize(("enforcers", "mib"), [(120, 4), (1, 500)])

@@ -83,6 +83,8 @@ class SavedCall:
         self._approvals = sidecar.enforcer._approvals
         _, collector, self._key = self._finish(sidecar.enforcer.evaluate(call))
         self._permit = collector.permit()
+        if collector.is_allowed:  # A correct enforcement point would never send such a call to review.
+            self._permit = structs.replace(self._permit, review_key=collector._review_key)
         self._voters = collector.voters
 
     def submit(self) -> Review:
