@@ -119,6 +119,10 @@ def test_seeded_bug_names_are_unique() -> None:
     assert len(BUGS) + len(NODE_BUGS) >= 40
 
 
+def test_no_mutant_repeats_another() -> None:
+    assert len({(mutant.test_file, mutant.keyword, *mutant.edits) for mutant in MUTANTS.values()}) == len(MUTANTS)
+
+
 @pytest.mark.parametrize("old", ["text that is not in the file", "class "], ids=["missing", "ambiguous"])
 def test_source_patch_is_rejected_unless_it_matches_exactly_once(old: str) -> None:
     with pytest.raises(ValueError, match="exactly once"):

@@ -33,7 +33,8 @@ def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_me
     (file := tmp_path / "policy.toml").touch()
     with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.FILE, str(file))) as cluster:
         upload_from_many(cluster, 50, 1, 1)
-        # The origin check keeps each conversation's last user message. This one takes four bytes per character.
+        # The origin check keeps each conversation's last user message, even one that is too long to index.
+        # This one takes four bytes per character.
         for number in range(200):
             upload(cluster, f"talker-{number}", 1, ["\N{GRINNING FACE}" + "x" * MAX_ENTRY_CHARACTERS])
         # The processes for proposals and for a reload are not running, so their memory must still be free.
