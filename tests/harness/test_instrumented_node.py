@@ -138,6 +138,17 @@ def test_clock_skew_fault_shifts_clock_only_while_active(tmp_path: Path, jump: f
     assert ControlDirectory(tmp_path).effects("clock-skew")
 
 
+def test_arming_the_first_fault_imports_no_module(tmp_path: Path) -> None:
+    """An import would pause the node, and a scenario could mistake the resulting view change for the fault's effect."""
+    armed = json.dumps({"fault": {"kind": "byzantine", "attacks": ["bad-block"]}})
+    program = (
+        "import sys\nbefore = set(sys.modules)\n"
+        f"(control.path / 'armed.json').write_text({armed!r})\n"
+        "print(len(control.armed), sorted(set(sys.modules) - before))"
+    )
+    assert run_instrumented(tmp_path, program).stdout == "1 []\n"
+
+
 def test_disk_error_fault_uses_sqlite_error_codes() -> None:
     """The store uses these codes to distinguish a failing disk from a corrupt database."""
     assert {code for code, _ in _SQLITE_ERRORS.values()} == {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL}

@@ -121,7 +121,7 @@ class FaultControl:
         """The faults that are armed now. A fault stays the same object while armed, so it can keep counters."""
         now = self._monotonic()
         if now >= self.next_poll:
-            # Decoding may import modules that read the patched clock, which would reenter this property.
+            # A fault may read the patched clock while it is being armed, which would reenter this property.
             self.next_poll = float("inf")
             text = (self.path / ARMED_FILE).read_bytes()
             if text != self._text:

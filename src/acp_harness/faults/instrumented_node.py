@@ -95,6 +95,8 @@ def install(control_dir: Path) -> FaultControl:
     from acp_harness.faults.hooks import install_hooks
 
     install_hooks(control)
+    # The first call imports every fault class. In a running coordinator, that pause could cause a view change.
+    decode_faults(b"{}")
     control.next_poll = 0.0
     return control
 
