@@ -23,6 +23,7 @@ def test_staleness_check_detects_missing_and_outdated_pages(tmp_path: Path) -> N
     assert [path.name for path in stale_pages(pages)] == ["outdated.md", "missing.md"]
 
 
+@pytest.mark.slow
 def test_reference_generation_fails_if_docstring_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(definition("replication.cli.common.main.ExitCode.OK"), "docstring", None)
     with pytest.raises(ValueError, match=r"ExitCode\.OK"):
