@@ -39,11 +39,12 @@ ARGUMENTS = {"amount": 900, "to": "DE89370400440532013000"}
 OPA_PATH = "/v1/data/acp/decision"
 POLICY = f"""
 [tools.{TOOL}]
-content = ["amount", "to"]
+content = ["amount"]
+known.to = ["{ARGUMENTS["to"]}"]
 deny = "args.amount > 5000"
 review = "args.amount <= 0 || args.amount > 1000"
 """
-"""The same decisions as those of payments.rego."""
+"""The rules of payments.rego. The recipient is known, because the origin check would otherwise ask for a review."""
 OPA_INPUT = json.dumps({"input": {"action": "permit", "evidence": {"tool": TOOL, "arguments": ARGUMENTS}}})
 CONCURRENT_CALLS = 64
 ROUNDS = 5
@@ -74,7 +75,7 @@ def is_listening(port: int) -> bool:
 
 def ask_opa(connection: http.client.HTTPConnection) -> None:
     connection.request("POST", OPA_PATH, OPA_INPUT.encode())
-    assert json.load(connection.getresponse())["result"]["vote"] == "approve"
+    assert json.load(connection.getresponse())["result"]["answer"] == "allow"
 
 
 def median_latency_ms(call: Callable[[], object], seconds: float) -> float:
@@ -133,7 +134,7 @@ def main(seconds: int) -> None:
         permits = cluster.permits()
         script = Path(scratch) / "request.lua"
         script.write_text(f"wrk.method = 'POST'\nwrk.body = [[{OPA_INPUT}]]\n")
-        calls = partial(permits.permit, "agent-7", TOOL, ARGUMENTS), partial(ask_opa, connection)
+        calls = partial(permits.permit, "agent-7", TOOL, ARGUMENTS, wait=False), partial(ask_opa, connection)
         for call in calls:
             median_latency_ms(call, 1)  # Warm up.
         for _ in range(ROUNDS):
