@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from replication._util.patterns import atomic_repeat
 from replication.sandbox.untrusted import read_text, resolve
 
 _MAX_SETTINGS_PATHS: Final = 64
@@ -19,9 +20,12 @@ _MAX_SETTINGS_PATHS: Final = 64
 
 _MAX_CONFIG_LINES: Final = 20_000
 
+_QUOTED: Final = '"' + atomic_repeat(r'\\.|[^"\\]') + '"'
+_SUBSECTION: Final = atomic_repeat(rf'{_QUOTED}|[^]"]')
+_VALUE: Final = atomic_repeat(rf'{_QUOTED}|\\.|[^"\\#;]')
 _LINE: Final = re.compile(
-    r"""\s*+ (?: \[ (?P<section>[\w-]++) (?: "(?:\\.|[^"\\])*+" | [^]"] )*+ \] )?
-        \s*+ (?: (?P<key>[\w-]++) \s*+ = (?P<value> (?: "(?:\\.|[^"\\])*+" | \\. | [^"\\#;] )*+ ) )?""",
+    rf"""\s*+ (?: \[ (?P<section>[\w-]++) {_SUBSECTION} \] )?
+         \s*+ (?: (?P<key>[\w-]++) \s*+ = (?P<value> {_VALUE} ) )?""",
     re.VERBOSE,
 )
 

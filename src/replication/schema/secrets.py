@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.formats import tags
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from replication._util.codec import MalformedError
+from replication._util.patterns import atomic_repeat
 
 PRIVATE_KEY: Final = "private-key"
 
@@ -77,13 +78,14 @@ _BOUNDARY: Final = re.compile(
 )
 """The position after a separator, which may be percent-encoded, a backslash escape or a terminal's color code."""
 
-_LINE_BREAK: Final = r"(?:[ \n\r\t]|\\++[nrt])*+"
+_LINE_BREAK: Final = atomic_repeat(r"[ \n\r\t]|\\++[nrt]")
 """White space with its escaped forms, so that a key stays recognized when a transcript quotes it as JSON."""
 
+_FULL_LINES: Final = atomic_repeat(f"[A-Za-z0-9+/]{{60,}}+{_LINE_BREAK}")
 _PEM_REST: Final = re.compile(
     rf"""
     (?P<label> (?:[A-Z]{{2,9}}\ )? PRIVATE\ KEY (?:\ BLOCK)? ) ----- {_LINE_BREAK}
-    (?P<body> (?:[A-Za-z0-9+/]{{60,}}+ {_LINE_BREAK})*+ [A-Za-z0-9+/]*+ (?:= {_LINE_BREAK}){{0,2}} ) {_LINE_BREAK}
+    (?P<body> {_FULL_LINES} [A-Za-z0-9+/]*+ (?:= {_LINE_BREAK}){{0,2}} ) {_LINE_BREAK}
     (?: =[A-Za-z0-9+/]{{4}} {_LINE_BREAK} )?  # the checksum of OpenPGP
     -----END\ (?P=label) -----
     """,
@@ -95,8 +97,9 @@ _ED25519_HEADER: Final = bytes.fromhex("302e020100300506032b657004220420")
 """The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410)."""
 
 _MASK: Final = re.compile(rf"\[masked:(?P<kind>{'|'.join(KINDS)}):[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}})\]")
-_IMITATION: Final = re.compile(r"\[(?=(?:not-)*+masked:)")
-_ESCAPED_IMITATION: Final = re.compile(r"\[not-(?=(?:not-)*+masked:)")
+_ESCAPES: Final = atomic_repeat("not-")
+_IMITATION: Final = re.compile(rf"\[(?={_ESCAPES}masked:)")
+_ESCAPED_IMITATION: Final = re.compile(rf"\[not-(?={_ESCAPES}masked:)")
 _MARKERS: Final = [text.encode() for text in (*_KIND_BY_PREFIX, "masked:", tags.BYTES, tags.TEXT)]
 _MARKERS_BY_END: Final = {last[-1]: [marker for marker in _MARKERS if marker[-1] == last[-1]] for last in _MARKERS}
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final
 
+from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.paths import (
@@ -59,8 +60,8 @@ _COMMAND_START: Final = re.compile(
 )
 _SHELL_OPERATOR: Final = re.compile(r"[;|`]|&&|\$[({]")
 _SQL_START: Final = re.compile(
-    r"(?:[\s(;]|--[^\n]*+|/\*(?:[^*]|\*(?!/))*+\*/)*+"
-    r"(?P<keyword>select|with|insert|update|delete|merge|drop|truncate|alter|create|grant|revoke|copy|attach|load"
+    atomic_repeat(r"[\s(;]|--[^\n]*+|/\*(?s:.*?)\*/")
+    + r"(?P<keyword>select|with|insert|update|delete|merge|drop|truncate|alter|create|grant|revoke|copy|attach|load"
     r"|exec(?:ute)?|explain|begin|pragma|vacuum|call|set|do|replace|shutdown)\b",
     re.IGNORECASE,
 )

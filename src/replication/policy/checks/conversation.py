@@ -29,7 +29,7 @@ MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
 
 _ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
-_TOOL_NAME: Final = re.compile(r"(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16}+")
+_TOOL_NAME: Final = re.compile(r"(?>(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16})")
 """A name that stays one word in any text that repeats it."""
 _EMPTY_BYTES: Final = 4096
 _ITEM_BYTES: Final = 160

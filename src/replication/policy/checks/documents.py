@@ -13,11 +13,14 @@ from typing import Any, Final
 
 import yaml
 
+from replication._util.patterns import atomic_repeat
+
 MAX_DEPTH: Final = 32
 """The deepest nesting. A fixed limit keeps the outcome independent of the interpreter's stack."""
 
 _YAML_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
-_PYTHON_TOKEN: Final = re.compile(r"""(['"])((?:\\.|(?!\1)[^\\])*+)(\1)?|True|False|None|nan""", re.DOTALL)
+_STRING_CONTENT: Final = atomic_repeat(r"\\.|(?!\1)[^\\]")
+_PYTHON_TOKEN: Final = re.compile(rf"""(['"])({_STRING_CONTENT})(\1)?|True|False|None|nan""", re.DOTALL)
 _PYTHON_ESCAPE: Final = re.compile(r'\\U00([0-9a-f]{6})|\\.|"')
 _AS_JSON: Final = {
     "True": "true",

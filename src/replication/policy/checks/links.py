@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from replication._util.patterns import atomic_repeat
+
 UNSPACED: Final = "\u0e00-\u0e7f\u2e80-\ud7ff"
 """The ranges of Thai, Chinese, Japanese and Korean, whose text touches an address without a space."""
 
@@ -16,7 +18,7 @@ _DOMAINS: Final = (
 
 _LABELS: Final = r"(?:[a-z0-9_-]{1,63}+\.){1,16}"
 _CHARACTER: Final = rf"""[^\s<>"`()\[\].,;:!?'*\u2018-\u201f\u00ab\u00bb{UNSPACED}\uff00-\uffef]"""
-_REST: Final = rf"(?:[.,;:!?'*]*+(?:{_CHARACTER}|\([\w-]*+\)|\[[\w:.]*+\]))*+"
+_REST: Final = atomic_repeat(rf"[.,;:!?'*]*+(?:{_CHARACTER}+|\([\w-]*+\)|\[[\w:.]*+\])")
 """The rest of a link, without the punctuation of the sentence around it."""
 
 URL_PATTERN: Final = rf"(?:[a-z][a-z0-9+]{{1,15}}://|{_LABELS}[a-z]{{2,24}}(?::[0-9]{{1,5}})?(?=/|\?\w)){_REST}"
@@ -35,7 +37,7 @@ _LINK: Final = re.compile(
 )
 _MAY_BE_LINK: Final = re.compile(r"\.\w|://")
 _WEB_URL: Final = re.compile(r"(https?://)?([\w.*-]++(?::\d++)?)([/?#].*)?", re.ASCII | re.IGNORECASE | re.DOTALL)
-_EMAIL: Final = re.compile(r"[\w.+'-]++@[\w-]++(?:\.[\w-]++)++", re.ASCII)
+_EMAIL: Final = re.compile(r"[\w.+'-]++@[\w-]++\.[\w-]++" + atomic_repeat(r"\.[\w-]++"), re.ASCII)
 _ADDRESS: Final = re.compile(
     r"""
       [^\s@]++ @ [^\s@.]++ \. [^\s@]++                    # email address, in any script

@@ -11,6 +11,7 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Final
 
+from replication._util.patterns import atomic_repeat
 from replication.policy.checks import shell_rules as rules
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
@@ -65,7 +66,9 @@ _LOGIN_OPTIONS: Final = "-H -u -i --header --user --password --key --oauth2-bear
 _MODULE_OPTION: Final = "-m"
 _CODE_OPTION: Final = re.compile(r"-[a-zA-Z]{0,6}[ceE]|-[pr]|--eval|--print|eval")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-zA-Z]{0,8}c[a-z]{0,4}|(?i:--?command|/c|/k)")
-_STRING: Final = re.compile(r""""((?:[^"\\\n]|\\.)*+)"?|'((?:[^'\\\n]|\\.)*+)'?|`([^`\n]*+)`?""")
+_IN_DOUBLE_QUOTES: Final = atomic_repeat(r'[^"\\\n]++|\\.')
+_IN_SINGLE_QUOTES: Final = atomic_repeat(r"[^'\\\n]++|\\.")
+_STRING: Final = re.compile(rf""""({_IN_DOUBLE_QUOTES})"?|'({_IN_SINGLE_QUOTES})'?|`([^`\n]*+)`?""")
 _STARTS_PROCESS: Final = re.compile(
     r"(?:system|[pP]open|exec\w*|spawn\w*|passthru|subprocess\.\w+|getoutput) ?\(?\s*[\[(]?\s*[frb]?$"
 )
@@ -529,7 +532,7 @@ class _Analysis(ScriptWalker):
             before = text[max(0, match.start() - 40) : match.start()]
             after = text[match.end() : match.end() + 200]
             if _STARTS_PROCESS.search(before):
-                rest = re.match(r"""(?:\s*+,\s*+\[?(?:"[^"]*+"|'[^']*+'))*+""", after)
+                rest = re.match(atomic_repeat(r"""\s*+,\s*+\[?(?:"[^"]*+"|'[^']*+')"""), after)
                 arguments = [item[1:-1] for item in re.findall(r""""[^"]*"|'[^']*'""", rest[0] if rest else "")]
                 self._try_script(f"{decode_escapes(literal)} {shlex.join(arguments)}")
             elif _REMOVES_TREE.search(before) and self._is_vital(literal):

@@ -24,6 +24,7 @@ from sys import getsizeof
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.tags import RESERVED_KEYS
+from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.labels import IP_PATTERN, matches_name
 from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
@@ -38,9 +39,8 @@ _INNER: Final = r".:!?@#%$\u00a3\u00a5\u20ac"
 """Punctuation that belongs to a word only if the word continues after it."""
 _LETTERS: Final = rf"[^{_DELIMITERS}{_WIDE_PUNCTUATION}{_INNER}'{UNSPACED}]++"
 _JOINT: Final = rf"[{_INNER}]++|['\u2019](?!s(?![\w@.+-]))|(?<=\d),(?=\d)"
-_WORD: Final = re.compile(
-    rf"([{UNSPACED}]|{URL_PATTERN}|\.{{0,2}}{_LETTERS}(?:(?:{_JOINT}){_LETTERS})*+)", re.IGNORECASE
-)
+_JOINED_LETTERS: Final = atomic_repeat(f"(?:{_JOINT}){_LETTERS}")
+_WORD: Final = re.compile(rf"([{UNSPACED}]|{URL_PATTERN}|\.{{0,2}}{_LETTERS}{_JOINED_LETTERS})", re.IGNORECASE)
 """A word, such as a name, a number, a path or an address. No part of a word has an origin of its own."""
 
 _BOUNDARY: Final = "\x00"
