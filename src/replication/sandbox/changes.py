@@ -1,7 +1,8 @@
 """Lists the files that changed during a run and that git, an editor or a build tool may run outside the sandbox.
 
 The scan runs no program, and compares contents instead of times. What it cannot search is listed too. It knows files
-by their names, so it is no substitute for a review: any source file can run later.
+by their names, so it is no substitute for a review: any source file can run later. A hostile program can
+also hide a change, because the scan compares only the start and the end of a run.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Selects the paths in the writable directories that stay read-only: git's hooks and configuration, and agent settings.
 
 Programs outside the sandbox run these files without asking. Mounts cannot cover every such file, so `changes` lists
-the others on exit.
+some of the others on exit.
 """
 
 from __future__ import annotations
