@@ -39,6 +39,9 @@ class Reason(StrEnum):
 
     Free the space with `acp audit archive`, or raise `audit_log_mib` in the voting rules. A voter's operator can still
     propose holds and governance changes on the node's host, with `--node-dir`.
+
+    An archive does not free the calls that were approved within `max_limit_window_days`. If limited calls fill the
+    quota, raise `audit_log_mib`, or lower `max_limit_window_days` to the longest window of your limits.
     """
     CALL_TOO_OLD = "CALL_TOO_OLD"
     """A tool call was not submitted to approvers within the voting window of permits. Request a new permit."""
