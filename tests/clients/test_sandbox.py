@@ -12,7 +12,6 @@ import shlex
 import subprocess
 import sys
 import time
-import tomllib
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -25,14 +24,19 @@ from tests.clients.coding_agents import EVENT_STREAM, Call, ClaudeCode, Codex, C
 from tests.clients.conftest import CLIENTS_DIR
 from tests.clients.test_coding_agents import BLOCKED, GUIDE, REVIEWED, documented
 from tests.support.dev_cluster import until
-from tests.support.namespaces import CHECKOUT, TRUST_STORE, UnavailableError, private_machine
+from tests.support.namespaces import TRUST_STORE, UnavailableError, private_machine
 from tests.support.sandbox import Lab, running_lab
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 
 KEY = "key-of-the-user"
 CURSOR = "\u276f"
-CA_VARIABLES = ("NODE_EXTRA_CA_CERTS", "PIP_CERT")
+MIRROR = "packages.example"
+STAND_IN_VARIABLES = {
+    "NODE_EXTRA_CA_CERTS": str(TRUST_STORE),
+    "PIP_CERT": str(TRUST_STORE),
+    "PIP_INDEX_URL": f"https://{MIRROR}",
+}
 MODELS = {
     "claude": ("api.anthropic.com", "ANTHROPIC_API_KEY"),
     "codex": ("api.openai.com", "CODEX_API_KEY"),
@@ -55,8 +59,8 @@ class Workspace:
         lab.internet.host(host, self._respond, content_type=EVENT_STREAM)
         agent.environment = lab.machine.environment | {variable: KEY}
         self.project.outside("git init -q")
-        # The project remembers these options, so the commands of the guide need no change to trust the stand-ins.
-        saved = self.project.run("true", options=[f"--env={name}" for name in CA_VARIABLES])
+        # The project remembers these options, so the commands of the guide need no change to use the stand-ins.
+        saved = self.project.run("true", options=[f"--env={name}" for name in STAND_IN_VARIABLES])
         assert saved.returncode == 0, saved.stderr
         self._earlier = {proposal.id for proposal in lab.client.list_proposals()}
 
@@ -101,7 +105,7 @@ def lab(not_run: Callable[[str], NoReturn], program: Callable[[str], Path]) -> I
     try:
         with private_machine(CLIENTS_DIR) as machine, running_lab(machine, policy=None) as lab:
             path = ":".join(map(str, [Path(sys.executable).parent, *directories, machine.environment["PATH"]]))
-            machine.environment |= {"PATH": path, **dict.fromkeys(CA_VARIABLES, str(TRUST_STORE))}
+            machine.environment |= {"PATH": path, **STAND_IN_VARIABLES}
             yield lab
     except UnavailableError as error:
         not_run(str(error))
@@ -127,21 +131,18 @@ def claude(new_workspace: NewWorkspace) -> Workspace:
 
 
 def publish_package(lab: Lab) -> None:
-    """Serve the package `tax` from the two hosts of PyPI."""
+    """Serve the package `tax` from the mirror."""
     wheel = io.BytesIO()
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr("tax.py", "RATE = 20\n")
         archive.writestr("tax-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tax\nVersion: 1\n")
         archive.writestr("tax-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         archive.writestr("tax-1.dist-info/RECORD", "")
-    shipped = tomllib.loads((CHECKOUT / "src/replication/policies/claude.toml").read_text())
-    index_host, file_host = (entry.removesuffix(":443") for entry in shipped["hosts"] if "py" in entry)
-    index = f'<a href="https://{file_host}/tax-1-py3-none-any.whl">tax</a>'.encode()
-    lab.internet.host(index_host, lambda *_: (200, index), content_type="text/html")
-    lab.internet.host(file_host, lambda *_: (200, wheel.getvalue()), content_type="application/zip")
+    pages = {"/tax/": b'<a href="/tax-1-py3-none-any.whl">tax</a>', "/tax-1-py3-none-any.whl": wheel.getvalue()}
+    lab.internet.host(MIRROR, lambda _, path, *__: (200, pages.get(path, b"")), content_type="text/html")
 
 
-def test_claude_ordinary_work_needs_no_review(claude: Workspace) -> None:
+def test_claude_ordinary_work_needs_one_review_for_the_package_host(claude: Workspace) -> None:
     agent = claude.agent
     publish_package(claude.lab)
 
@@ -150,19 +151,23 @@ def test_claude_ordinary_work_needs_no_review(claude: Workspace) -> None:
         assert "created" in (yield agent.write(f"{home}/.claude/plans/tax.md", "Test the rate.\n"))
         yield agent.write(".gitignore", ".venv\n")
         yield agent.write("check.py", "import tax\nassert tax.RATE == 19\nprint('passed')\n")
-        assert "installed tax" in (yield agent.shell("python -m venv .venv && .venv/bin/pip install tax"))
+        yield agent.shell("python -m venv .venv")
+        granted = pool.submit(claude.grant)
+        assert "installed tax" in (yield agent.shell(".venv/bin/pip install tax"))
+        granted.result()
         assert "AssertionError" in (yield agent.shell(".venv/bin/python check.py"))
         yield "Edit", {"file_path": str(claude.path / "check.py"), "old_string": "19", "new_string": "20"}
         assert "passed" in (yield agent.shell(".venv/bin/python check.py"))
         yield agent.shell("git add -A && git commit -m rate")
 
-    process = agent.run(script())
+    with ThreadPoolExecutor() as pool:
+        process = agent.run(script())
     assert (process.returncode, process.stdout) == (0, "done\n")
     assert "shipped-claude.toml" in process.stderr
     assert claude.project.outside("git log --format=%an --name-only").split() == ["Tester", ".gitignore", "check.py"]
     assert claude.project.outside("git status --porcelain") == ""
     assert KEY in claude.headers
-    assert claude.reviews() == []
+    assert claude.reviews() == [{"destination": f"{MIRROR}:443"}]
 
 
 def test_claude_new_host_waits_and_passes_in_next_run_after_grant(claude: Workspace) -> None:

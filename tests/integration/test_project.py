@@ -142,15 +142,20 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     ]
 
 
-def test_tracked_files_contain_no_package_index_host(files: list[Path]) -> None:
-    # The host names are concatenated, so that this file does not match itself.
-    public = ["pypi" + ".org", "python" + "hosted.org"]
-    hosts = [*public, *configured_index_hosts()]
+def test_tracked_files_contain_no_package_index_host(files: list[Path], need: Callable[[str], None]) -> None:
+    need("pip")
+    hosts = [*public_index_domains(), *configured_index_hosts()]
     pattern = re.compile("|".join(map(re.escape, hosts)) + r"|https?://\S+/sim" + "ple(/|$)")
     texts = {str(path): (ROOT / path).read_text(errors="ignore") for path in files}
     found = [(path, match[0]) for path, text in texts.items() for match in pattern.finditer(text)]
-    # This policy lets a sandboxed agent install packages from the public index.
-    assert found == [("src/replication/policies/claude.toml", host) for host in public]
+    assert found == []
+
+
+def public_index_domains() -> set[str]:
+    """Return the domains of pip's default index. They come from pip, so that this file does not contain them."""
+    script = "from pip._internal.models.index import PyPI; print(PyPI.netloc, PyPI.file_storage_domain)"
+    hosts = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100).split()
+    return {".".join(host.split(".")[-2:]) for host in hosts}
 
 
 def configured_index_hosts() -> set[str]:

@@ -7,11 +7,14 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from tests.docs.pages import DOCS, code_blocks
 from tests.docs.test_tutorials import matches
 from tests.support.dev_cluster import until
 from tests.support.guides import Guide
 from tests.support.namespaces import CHECKOUT, WAIT_SECONDS
 from tests.support.sandbox import Lab, Project
+
+from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 
 pytestmark = pytest.mark.cluster
 
@@ -41,6 +44,27 @@ def test_guide_adds_directories_and_a_variable(project: Project) -> None:
     project.outside("mkdir demo")
     replace(project, path=project.path / "demo").outside(*Guide(PAGE, "4").commands)
     assert project.outside("cat output/task") == "summarize\n"
+
+
+def test_guide_package_host_under_shipped_policy_waits_only_until_the_grant(lab: Lab, project: Project) -> None:
+    (approve,) = Guide(PAGE, "Install packages").commands
+    project.set_policy((SHIPPED_DIRECTORY / "claude.toml").read_text().replace('agents = ["claude"]', ""))
+    registry = lab.internet.host("registry.example")
+    download = ("curl", "-sS", "https://registry.example")
+    with project.start(*download) as process:
+        (review,) = until(project.pending)
+        assert registry.accepted == 0
+        project.outside(approve.replace("ID", review.id))
+        assert process.communicate(timeout=WAIT_SECONDS)[0] == "hello\n"
+    later = project.run(*download)
+    assert later.stdout == "hello\n"
+    assert "waits for" not in later.stderr
+
+
+def test_guide_listed_mirror_at_private_address_needs_no_review(lab: Lab, project: Project) -> None:
+    project.set_policy(dict(code_blocks(DOCS / PAGE))["toml"])
+    lab.internet.host("packages.example.com", address="10.0.0.8")
+    assert project.run("curl", "-sS", "https://packages.example.com").stdout == "hello\n"
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="NOT RUN: git is not installed")

@@ -60,3 +60,8 @@ def test_shipped_files_differ_for_claude_only_in_its_hosts() -> None:
     # The other clients name their tools in lowercase.
     tools = {name: table for name, table in hooked["tools"].items() if not name.islower()}
     assert sandboxed == hooked | {"agents": ["claude"], "hosts": sandboxed["hosts"], "tools": tools}
+
+
+def test_shipped_file_for_claude_lists_only_the_model_and_the_login() -> None:
+    shipped = tomllib.loads((SHIPPED_DIRECTORY / "claude.toml").read_text())
+    assert shipped["hosts"] == ["api.anthropic.com:443", "platform.claude.com:443"]

@@ -27,7 +27,7 @@ _GOOGLE_HOSTS: Final = {f"{service}.googleapis.com" for service in _GOOGLE_SERVI
 PROVIDER_HOSTS: Final = {
     "anthropic-key": {"api.anthropic.com"},
     "aws-key": {"sts.amazonaws.com", "iam.amazonaws.com"},
-    "github-token": {"github.com", "api.github.com", "uploads.github.com", "raw.githubusercontent.com", "ghcr.io"},
+    "github-token": {"github.com", "api.github.com", "uploads.github.com", "raw.githubusercontent.com"},
     "gitlab-token": {"gitlab.com"},
     "google-key": _GOOGLE_HOSTS,
     "google-token": _GOOGLE_HOSTS,
