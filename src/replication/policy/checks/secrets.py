@@ -53,7 +53,7 @@ _ADDRESS: Final = re.compile(r"://|\w@\w|\A\s*+(?://|[\w-]++[.:][\w.:-]++(?:[/?#
 _URL_OR_EMAIL: Final = re.compile(r"[\w.+-]++(?:://|@)\S++")
 _WORD: Final = r"""(?:'[^']*+'|"[^"$`\\]*+"|[\w:/.?=%@-]++)"""
 _CURL_PART: Final = re.compile(
-    rf"""(?:\ |\\\n)++ (?: -[sSfiIL]++ | --(?:silent|fail|location)
+    rf"""(?>(?:\ |\\\n)+) (?: -[sSfiIL]++ | --(?:silent|fail|location)
                          | (?:-[HXu]|--header|--request|--user) \ ++ {_WORD}
                          | (?:-d|--data|--json) \ ++ (?P<body>{_WORD})
                          | (?P<url>{_WORD}) ) (?=\ |\Z)""",

@@ -218,7 +218,9 @@ def _parse(dialect: Dialect, tokens: list[Token], text: str) -> Any:
         return dialect.parser(max_nodes=64 + 4 * len(tokens)).parse(tokens, text)[0]
     except RecursionError:
         raise
-    except Exception:  # Malformed input also causes errors other than ParseError.
+    except Exception as error:  # Malformed input also causes errors other than ParseError.
+        if isinstance(error.__cause__, RecursionError):  # Newer releases of sqlglot wrap it.
+            raise TooComplexError from None
         return None
 
 

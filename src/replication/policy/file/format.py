@@ -45,7 +45,7 @@ MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 MAX_AMOUNT: Final = 10**18
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
-_OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?:[^/?#]*@)?+([\w.*-]+\*)(?:[:/?#]|\Z)")
+_OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?>(?:[^/?#]*@)?)([\w.*-]+\*)(?:[:/?#]|\Z)")
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 

@@ -99,6 +99,7 @@ def test_sql_unsupported_statement_is_not_logged(caplog: pytest.LogCaptureFixtur
     assert caplog.text == ""
 
 
-def test_sql_deep_nesting_raises() -> None:
+@pytest.mark.parametrize("depth", [64, 2000])
+def test_sql_deep_nesting_raises(depth: int) -> None:
     with pytest.raises(TooComplexError):
-        inspect_sql("SELECT " + "(" * 2000 + "1" + ")" * 2000, Budget())
+        inspect_sql("SELECT " + "(" * depth + "1" + ")" * depth, Budget())

@@ -1,1 +1,0 @@
-../helm/agent-consensus/files/alerts.yaml
