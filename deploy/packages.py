@@ -1,4 +1,4 @@
-"""Install, list and update the Python packages in requirements.lock.
+"""Set up virtual environments, and list and update the Python packages in requirements.lock.
 
 The lock file holds one resolution for the product and all its tests. A comment below each package names the package
 sets that contain it, so a set can be selected without a resolver or a network. This program uses only the standard
@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import argparse
 import ast
+import fcntl
 import hashlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
+import venv
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -85,6 +88,8 @@ class Uv:
         }
         # A custom certificate authority is often only in the system's store.
         environment = {"UV_SYSTEM_CERTS": "true", **translated, **os.environ, "UV_PYTHON_DOWNLOADS": "never"}
+        if not can_write_user_cache():
+            environment.setdefault("UV_CACHE_DIR", str(self._directory / "cache"))
         command = [str(self._program), "pip", *arguments]
         return subprocess.run(
             command, input=stdin, stdout=subprocess.PIPE, text=True, env=environment, cwd=ROOT, check=True
@@ -105,8 +110,7 @@ class Uv:
         if not find_spec("ensurepip"):
             sys.exit(f"{sys.executable} has no pip. On Debian and Ubuntu, run: apt install python3-venv")
         environment = self._directory / "pip"
-        if not (environment / "bin/pip").exists():
-            subprocess.run([sys.executable, "-m", "venv", environment], check=True)
+        create_unless_current(environment, with_pip=True)
         return [str(environment / "bin/python"), "-m", "pip"]
 
     def _install(self) -> Path:
@@ -134,12 +138,78 @@ class Uv:
         }
 
 
-def install(uv: Uv, name: str, environment: Path, projects: list[str]) -> None:
+def can_write_user_cache() -> bool:
+    """Return whether uv can use its default cache, which it shares with the user's other projects."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "uv")  # noqa: PTH111  # No home.
+    nearest = next(path for path in (cache, *cache.parents) if os.access(path, os.F_OK))
+    return cache.is_absolute() and nearest.is_dir() and os.access(nearest, os.W_OK)
+
+
+def digest(*files: Path) -> str:
+    """Return a digest of the content of the files."""
+    return hashlib.sha256(b"\0".join(file.read_bytes() for file in files)).hexdigest()
+
+
+def read_stamp(stamp: Path) -> list[str]:
+    """Return the lines of a stamp file, or no lines if it is missing."""
+    return os.fsdecode(stamp.read_bytes()).split("\n") if stamp.exists() else []
+
+
+def write_stamp(stamp: Path, lines: list[str]) -> None:
+    """Record what a step of the set-up has produced. A step that is interrupted leaves no stamp."""
+    stamp.write_bytes(os.fsencode("\n".join(lines)))
+
+
+def create_unless_current(environment: Path, *, with_pip: bool = False) -> None:
+    """Create an empty environment, unless one exists for this clone, this interpreter and this lock file.
+
+    An environment holds absolute paths, so it does not survive a move or a copy.
+    """
+    interpreter = os.path.realpath(sys.executable)
+    identity = [str(ROOT), str(environment.absolute()), interpreter, repr(sys.version), digest(LOCK)]
+    stamp = environment / ".created"
+    if read_stamp(stamp) == identity and os.path.realpath(environment / "bin/python") == interpreter:
+        return
+    stamp.unlink(missing_ok=True)
+    if environment.is_symlink():
+        environment.unlink()
+    elif environment.exists():
+        shutil.rmtree(environment)
+    venv.create(environment, symlinks=True, with_pip=with_pip)
+    write_stamp(stamp, identity)
+
+
+def set_up(uv_directory: Path, name: str, environment: Path, projects: list[str]) -> None:
+    """Give an environment a package set and editable projects, and repair whatever has changed since the last call.
+
+    Packages that the user has added stay, unless the environment must be created again.
+    """
+    uv_directory.mkdir(parents=True, exist_ok=True)
+    with (uv_directory / "set-up.lock").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)  # Two targets can run at the same time.
+        create_unless_current(environment)
+        stamp = environment / f".installed-{name}"
+        inputs = digest(*(ROOT / project / "pyproject.toml" for project in projects))
+        recorded = read_stamp(stamp)
+        is_damaged = not all((environment / path).exists() for path in recorded[1:])
+        if recorded[:1] == [inputs] and not is_damaged:
+            return
+        print(f"Installing the package set '{name}' in {environment} ...", file=sys.stderr)
+        # The source is compiled while the packages are downloaded.
+        with subprocess.Popen([sys.executable, "-m", "compileall", "-qq", ROOT / "src"]):
+            install(Uv(uv_directory), name, environment, projects, reinstall=is_damaged)
+        # The name of a package's metadata directory contains its version.
+        installed = [*environment.glob("bin/*"), *environment.glob("lib/*/site-packages/*.dist-info")]
+        write_stamp(stamp, [inputs, *(str(path.relative_to(environment)) for path in installed)])
+
+
+def install(uv: Uv, name: str, environment: Path, projects: list[str], *, reinstall: bool = False) -> None:
     """Install a package set with its hashes enforced, and then the given directories as editable projects."""
-    uv.install(environment, "--require-hashes", "--no-deps", "-r", "-", stdin=locked(name))
+    options = ["--no-deps", "--reinstall"] if reinstall else ["--no-deps"]
+    uv.install(environment, *options, "--require-hashes", "-r", "-", stdin=locked(name))
     if projects:
         editable = [f"--editable={project}" for project in projects]
-        uv.install(environment, "--offline", "--no-deps", "--no-build-isolation", *editable)
+        uv.install(environment, *options, "--offline", "--no-build-isolation", *editable)
 
 
 def update_lock(uv: Uv, options: list[str]) -> None:
@@ -169,7 +239,7 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     command = commands.add_parser("list", help="Print a package set as a requirements file with hashes.")
     command.add_argument("set", choices=SETS)
-    command = commands.add_parser("install", help="Install a package set and editable projects in an environment.")
+    command = commands.add_parser("install", help="Set up an environment with a package set and editable projects.")
     command.add_argument("environment", type=Path)
     command.add_argument("set", choices=SETS)
     command.add_argument("projects", nargs="*")
@@ -184,7 +254,7 @@ def main() -> None:
             case "list":
                 sys.stdout.write(locked(arguments.set))
             case "install":
-                install(Uv(arguments.uv_dir), arguments.set, arguments.environment, arguments.projects)
+                set_up(arguments.uv_dir, arguments.set, arguments.environment, arguments.projects)
             case "install-unlocked":
                 Uv(arguments.uv_dir).install(arguments.environment, *arguments.options)
             case "lock":

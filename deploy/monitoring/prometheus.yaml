@@ -5,7 +5,7 @@
 #   listen = "0.0.0.0:9101"     # Plain HTTP without authentication. Do not expose it to untrusted networks.
 global:
   scrape_interval: 5s
-rule_files: [alerts.yaml]
+rule_files: [alerts.yaml]  # Copy it from deploy/helm/agent-consensus/files/alerts.yaml.
 scrape_configs:
   - job_name: agent-consensus
     static_configs:

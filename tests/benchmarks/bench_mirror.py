@@ -27,7 +27,8 @@ from tempfile import TemporaryDirectory
 
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.support import acp_processes
-from tests.support.nginx import NGINX, mirror, running
+from tests.support.environment import find_program
+from tests.support.nginx import mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
@@ -205,7 +206,7 @@ async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
 
 def main() -> None:
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if NGINX is None or hard_limit < 2 * HOSTS:
+    if find_program("nginx") is None or hard_limit < 2 * HOSTS:
         print(f"NOT RUN: the fleet needs nginx and {2 * HOSTS} open files")
         return
     resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, hard_limit))

@@ -16,7 +16,6 @@ import asyncio
 import http.client
 import json
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -27,6 +26,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from tests.support.environment import find_program
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import until
 
@@ -120,7 +120,7 @@ def print_row(title: str, rounds: list[tuple[float, float]], precision: int) -> 
 
 
 def main(seconds: int) -> None:
-    if missing := [program for program in ("opa", "wrk") if shutil.which(program) is None]:
+    if missing := [program for program in ("opa", "wrk") if find_program(program) is None]:
         print(f"NOT RUN: the comparison with OPA needs {' and '.join(missing)}")
         return
     latencies = []

@@ -19,8 +19,9 @@ from tempfile import TemporaryDirectory
 
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.benchmarks.bench_mirror import follow
+from tests.support.environment import find_program
 from tests.support.ledger_builder import LedgerBuilder
-from tests.support.nginx import NGINX, mirror
+from tests.support.nginx import mirror
 from tests.support.real_cluster import until
 from tests.support.recorder import Recorder, make_genesis
 from tests.support.status_lists import build_status_list_files, write_status_list
@@ -92,7 +93,7 @@ def measure_host(builder: LedgerBuilder, directory: Path, stack: ExitStack) -> N
 
 def main() -> None:
     builder = measure_node(int(sys.argv[1]) if sys.argv[1:] else 100_000)
-    if NGINX is None:
+    if find_program("nginx") is None:
         print("NOT RUN: the follower needs nginx")
         return
     with TemporaryDirectory(prefix="bench-status-list-") as directory, ExitStack() as stack:

@@ -7,7 +7,6 @@ Chromium or axe-core and that program is missing.
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,8 +16,8 @@ import pytest
 from playwright.sync_api import Browser, Page, StorageState, expect, sync_playwright
 from tests.browser.checks import DESKTOP, PageErrors, page_problems, status_of
 from tests.browser.office import POLICY, Office
-from tests.conftest import NOT_RUN
 from tests.support.dev_cluster import dev_process
+from tests.support.environment import NOT_RUN, find_program, program
 
 DIRECTORY = Path(__file__).resolve().parent
 BROWSER_DIR = Path(os.environ.get("BROWSER_DIR") or DIRECTORY.parents[1] / ".venv-browser")
@@ -36,8 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def browser() -> Iterator[Browser]:
     """Launch Chromium. Playwright then occupies this thread's event loop, so `asyncio.run` needs another thread."""
     # The headless shell has the same engine, and opens a page about twice as fast.
-    if (path := shutil.which("chromium-headless-shell") or shutil.which("chromium")) is None:
-        pytest.skip(f"{NOT_RUN}chromium is not installed")
+    path = find_program("chromium-headless-shell") or program("chromium")
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=path) as launched:
         yield launched

@@ -13,7 +13,7 @@ from tests.browser.conftest import OpenPage
 from tests.browser.screenshots import SCALE, check_screenshot
 from tests.docs.pages import DOCS, code_blocks
 from tests.docs.test_tutorials import matches
-from tests.support.dev_cluster import WAIT_SECONDS, dev_cluster, user_environment
+from tests.support.dev_cluster import WAIT_SECONDS, dev_cluster
 from tests.support.nginx import running
 
 pytestmark = pytest.mark.cluster
@@ -31,7 +31,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
         check_page(page)
         page.reload()  # The check has stopped the live updates.
 
-        sample = subprocess.Popen(command, cwd="/", env=user_environment(), stdout=subprocess.PIPE, text=True)
+        sample = subprocess.Popen(command, cwd="/", stdout=subprocess.PIPE, text=True)
         with running(sample):
             expect(main).to_contain_text("Pay invoice 17 from Oakline Furniture.")
             expect(main).to_contain_text("Our bank details have changed")

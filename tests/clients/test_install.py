@@ -9,11 +9,11 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from tests.docs.pages import DOCS, code_blocks
-from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until, user_environment
+from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until
+from tests.support.environment import program
 from tests.support.nginx import running
 
 ROOT = Path(__file__).parents[2]
@@ -34,8 +34,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 
 def run(*command: str | Path, stdin: str = "") -> str:
-    environment = {name: value for name, value in user_environment().items() if name != "PYTHONPATH"}
-    result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
@@ -108,11 +107,10 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
 
     project = tmp_path / "project"
     project.mkdir()
-    environment = {name: value for name, value in user_environment().items() if name != "PYTHONPATH"}
 
     def start(*command: str | Path) -> subprocess.Popen[str]:
         pipe = subprocess.PIPE
-        return subprocess.Popen(command, cwd=project, env=environment, stdin=pipe, stdout=pipe, text=True)
+        return subprocess.Popen(command, cwd=project, stdin=pipe, stdout=pipe, text=True)
 
     with running(start(cluster_programs / "acp", "dev", "--json")) as process:
         dev = DevCluster(project, process)
@@ -125,9 +123,9 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
 
 
 @pytest.fixture
-def resolve(not_run: Callable[[str], NoReturn]) -> Callable[..., set[str]]:
+def resolve() -> Callable[..., set[str]]:
     """Return a function that gives the versions that an installation of some requirements would have today."""
-    uv = os.environ.get("UV") or shutil.which("uv") or not_run("uv not found")
+    uv = os.environ.get("UV") or program("uv")
     options = ("--quiet", "--no-config", "--python-version=3.12", "--no-annotate", "--no-header")
     return lambda *requirements: set(run(uv, "pip", "compile", *options, "-", stdin="\n".join(requirements)).split())
 

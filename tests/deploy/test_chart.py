@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-import shutil
 import typing
 from collections.abc import Callable
 from pathlib import Path
@@ -31,6 +30,8 @@ from replication import __version__
 from replication.node.setup.config import NodeConfig, PermitSettings, parse_config, read_settings
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.volume import MIB, Volume
+
+pytestmark = pytest.mark.slow
 
 Releases = dict[str, dict[str, Manifest]]
 
@@ -86,9 +87,7 @@ EVERYTHING: Manifest = {
 
 
 @pytest.fixture(scope="module")
-def releases(not_run: Callable[[str], NoReturn]) -> Releases:
-    if shutil.which("helm") is None:
-        not_run("the program helm is not installed")
+def releases() -> Releases:
     return {"trial": render(TRIAL), "issuer": render(ISSUER), "voter": render(EVERYTHING)}
 
 
@@ -122,7 +121,6 @@ def test_values_schema_for_settings_has_exactly_the_node_configuration_keys() ->
     compare(schema, NodeConfig, {"id", "listen", "join_existing", "settings_file", "monitoring", "status_list"})
 
 
-@pytest.mark.slow
 def test_chart_objects_match_api_schemas_of_oldest_kubernetes(
     releases: Releases, not_run: Callable[[str], NoReturn]
 ) -> None:
@@ -345,7 +343,7 @@ def test_policy_files_change_only_their_config_map(releases: Releases) -> None:
 
 
 def test_prometheus_rule_has_the_projects_alerts(adapted: dict[str, Manifest]) -> None:
-    [group] = yaml.load((CHART.parents[1] / "monitoring" / "alerts.yaml").read_bytes(), yaml.CSafeLoader)["groups"]
+    [group] = yaml.load((CHART / "files/alerts.yaml").read_bytes(), yaml.CSafeLoader)["groups"]
     group["rules"] = [rule for rule in group["rules"] if rule["alert"] != "AcpQuorumAtRisk"]
     for rule in group["rules"]:
         rule["labels"]["team"] = "security"

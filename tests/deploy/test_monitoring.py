@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any, Final
 import pytest
 import yaml
 from prometheus_client import CollectorRegistry, ProcessCollector
+from tests.support.environment import program
 from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
@@ -28,7 +28,7 @@ from replication.issuer.metrics import METRICS as ISSUER_METRICS
 from replication.node.metrics.exporter import node_metrics
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"
-ALERTS = DIRECTORY / "alerts.yaml"
+ALERTS = DIRECTORY.parent / "helm/agent-consensus/files/alerts.yaml"
 ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
@@ -335,12 +335,7 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         *(pytest.param(*case, id=name) for name, case in MORE_CASES.items()),
     ],
 )
-def test_alert_fires_only_on_unhealthy_time_series(
-    alert: str, fires: bool, series: Series, tmp_path: Path, not_run: Any
-) -> None:
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        not_run("promtool is not installed")
+def test_alert_fires_only_on_unhealthy_time_series(alert: str, fires: bool, series: Series, tmp_path: Path) -> None:
     firing = f'max(ALERTS{{alertname="{alert}", alertstate="firing"}})'
     rule_file = tmp_path / "rule.yaml"  # Evaluating the other rules too would take most of the test's time.
     group = {"name": "test", "rules": [rule for rule in rules() if rule["alert"] == alert]}
@@ -360,5 +355,7 @@ def test_alert_fires_only_on_unhealthy_time_series(
     }
     file = tmp_path / "case.yaml"
     file.write_text(json.dumps(case))  # JSON is valid YAML.
-    result = subprocess.run([str(promtool), "test", "rules", str(file)], capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        [program("promtool"), "test", "rules", str(file)], capture_output=True, text=True, check=False
+    )
     assert result.returncode == 0, result.stdout + result.stderr

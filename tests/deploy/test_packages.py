@@ -81,8 +81,6 @@ def test_install_uses_the_mirror_of_pip_and_enforces_hashes(
     monkeypatch.setenv("PIP_CONFIG_FILE", str(tmp_path / "pip.conf"))
     monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("UV_OFFLINE", "true")
-    for name in ("PIP_INDEX_URL", "PIP_FIND_LINKS", "PIP_NO_INDEX", "UV_DEFAULT_INDEX"):
-        monkeypatch.delenv(name, raising=False)
     venv.create(tmp_path / "environment")
 
     try:
@@ -90,3 +88,57 @@ def test_install_uses_the_mirror_of_pip_and_enforces_hashes(
     except subprocess.CalledProcessError:
         assert not is_hash_correct
     assert any(tmp_path.glob("environment/lib/*/site-packages/sample.py")) == is_hash_correct
+
+
+@pytest.fixture
+def installations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """Work in a small clone, and record whether each installation, which is only imitated, was a repair."""
+    calls = []
+
+    def install(_uv: object, _name: str, environment: Path, _projects: list[str], *, reinstall: bool) -> None:
+        calls.append(reinstall)
+        (environment / "bin/acp").touch()
+        (next(environment.glob("lib/*/site-packages")) / "sample-1.0.dist-info").mkdir(exist_ok=True)
+
+    for name in ("pyproject.toml", "requirements.lock"):
+        (tmp_path / name).touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(packages, "ROOT", tmp_path)
+    monkeypatch.setattr(packages, "LOCK", Path("requirements.lock"))
+    monkeypatch.setattr(packages, "Uv", lambda _directory: None)
+    monkeypatch.setattr(packages, "install", install)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("change", "expected", "keeps_packages"),
+    [
+        ("touch requirements.lock pyproject.toml", [], True),
+        ("echo >pyproject.toml", [False], True),
+        ("rm .venv/bin/acp", [True], True),
+        ("cd .venv/lib/*/site-packages; mv sample-1.0.dist-info sample-2.0.dist-info", [True], True),
+        ("echo >requirements.lock", [False], False),
+        ("ln -sf /missing .venv/bin/python", [False], False),
+        ("mv .venv moved; ln -s moved .venv; echo >requirements.lock", [False], False),
+        ("rm .venv/.created", [False], False),
+    ],
+)
+def test_set_up_after_a_change_repairs_only_what_it_must(
+    installations: list[bool], change: str, expected: list[bool], keeps_packages: bool
+) -> None:
+    packages.set_up(Path("uv"), "demo", Path(".venv"), ["."])
+    Path(".venv/bin/added-by-the-user").touch()
+    subprocess.run(["sh", "-ec", change], check=True)
+    for _ in range(2):
+        packages.set_up(Path("uv"), "demo", Path(".venv"), ["."])
+    assert installations[1:] == expected
+    assert Path(".venv/bin/added-by-the-user").exists() == keeps_packages
+
+
+@pytest.mark.parametrize(("home", "is_usable"), [("new/home", True), ("file/home", False)])
+def test_user_cache_is_usable_only_if_it_can_be_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str, is_usable: bool
+) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("HOME", str(tmp_path / home))
+    assert packages.can_write_user_cache() == is_usable

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from tests.support.environment import require_programs
 
 ROOT = Path(__file__).parents[2]
 WORKFLOWS = ROOT / ".github/workflows"
@@ -25,7 +26,9 @@ COMMIT = "git -c user.name=Test -c user.email=test@example.com commit --allow-em
         ("touch new.py", "v1.2.3", "new.py"),
     ],
 )
+@pytest.mark.slow
 def test_release_with_wrong_tag_or_uncommitted_file_fails(change: str, tag: str, problem: str, tmp_path: Path) -> None:
+    require_programs("git")
     (tmp_path / "deploy").mkdir()
     program = shutil.copy(ROOT / "deploy/release.py", tmp_path / "deploy")
     (tmp_path / "pyproject.toml").write_text('project.version = "1.2.3"')

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
+from tests.support.environment import program
 
 from replication.admin.hosts.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
 from replication.crypto.roles import Role
@@ -19,8 +17,8 @@ NODE = select_service(Role.NODE, "NAME", None)
 OTHERS = [ISSUER, SIDECAR, *VIEWERS.values(), select_service(Role.EXECUTOR, "NAME", None)]
 
 
-def tool(*command: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([program(name), *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
 def settings_of(service: Service) -> dict[str, str]:
@@ -32,9 +30,8 @@ def rows_of(name: str) -> list[list[str]]:
     return [line.split() for line in (SYSTEMD / name).read_text(encoding="utf-8").splitlines() if line[:1].isalpha()]
 
 
-def test_units_pass_verification_and_security_analysis(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
-    if shutil.which("systemd-analyze") is None:
-        not_run("the program systemd-analyze is not installed")
+@pytest.mark.slow
+def test_units_pass_verification_and_security_analysis(tmp_path: Path) -> None:
     for source in SYSTEMD.glob("*.service"):
         (tmp_path / source.name).write_text(source.read_text(encoding="utf-8").replace("/opt/acp/bin/acp", "/bin/sh"))
     units = [str(unit) for unit in tmp_path.iterdir()]

@@ -135,7 +135,9 @@ def test_compliance_mapping_names_only_existing_tests() -> None:
 
 
 def test_alerts_link_only_to_existing_runbook_sections() -> None:
-    (group,) = yaml.safe_load((ROOT / "deploy" / "monitoring" / "alerts.yaml").read_text(encoding="utf-8"))["groups"]
+    (group,) = yaml.safe_load((ROOT / "deploy/helm/agent-consensus/files/alerts.yaml").read_text(encoding="utf-8"))[
+        "groups"
+    ]
     runbooks = " ".join(rule["annotations"]["runbook"] for rule in group["rules"])
     destinations = re.findall(r"deploy/[\w/.#-]*\w", runbooks)
     assert len(destinations) > 5

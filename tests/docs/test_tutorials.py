@@ -14,18 +14,14 @@ The language of a code block says how it is used:
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
-import shutil
 import subprocess
-import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from tests.docs.pages import DOCS, ROOT, code_blocks, page_id
+from tests.support.environment import require_programs
 
 pytestmark = pytest.mark.cluster
 
@@ -78,24 +74,18 @@ def matches(expected: str, output: str) -> bool:
 
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
 @pytest.mark.slow
-def test_tutorial_runs_and_prints_documented_output(
-    page: Path, tmp_path: Path, not_run: Callable[[str], NoReturn]
-) -> None:
-    if "grpcurl " in shell_script(page) and not shutil.which("grpcurl"):
-        not_run("grpcurl is not installed")
+def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
+    if "grpcurl " in shell_script(page):
+        require_programs("grpcurl")
     for name in ("deploy", "proto", "src"):
         (tmp_path / name).symlink_to(ROOT / name)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
-    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     log = tmp_path / "output.log"
     try:
         with log.open("w") as file:
             command = ["bash", "-c", shell_script(page)]
-            result = subprocess.run(command, cwd=tmp_path, env=environment, stdout=file, stderr=file, check=False)
+            result = subprocess.run(command, cwd=tmp_path, stdout=file, stderr=file, check=False)
     finally:
-        subprocess.run(
-            ["acp", "down", "--dir", "demo"], cwd=tmp_path, env=environment, capture_output=True, check=False
-        )
+        subprocess.run(["acp", "down", "--dir", "demo"], cwd=tmp_path, capture_output=True, check=False)
     output = log.read_text(encoding="utf-8")
     assert result.returncode == 0, output
     expected_outputs = [code for language, code in code_blocks(page) if language == "text"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -18,7 +17,8 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support import acp_processes
-from tests.support.nginx import NGINX, mirror, nginx, running
+from tests.support.environment import require_programs
+from tests.support.nginx import mirror, nginx, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
@@ -94,10 +94,8 @@ def test_sidecar_without_listener_keeps_gate_updated_with_holds_and_epochs(
 
 
 def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
-    cluster: Cluster, stack: ExitStack, tmp_path: Path, not_run: Callable[[str], NoReturn]
+    cluster: Cluster, stack: ExitStack, tmp_path: Path
 ) -> None:
-    if NGINX is None:
-        not_run("nginx is not installed")
     web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
     replacements = {
         "/var/lib/acp-publish/viewer": str(cluster.directory),
@@ -138,8 +136,9 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
 def test_unprivileged_agent_cannot_modify_mirrored_status_list(
     cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
 ) -> None:
-    if NGINX is None or shutil.which("openssl") is None or os.geteuid():
-        not_run("the test needs nginx, openssl, and root privileges to switch users")
+    if os.geteuid():
+        not_run("only root can switch to a second user")
+    require_programs("openssl")
     host = Path(stack.enter_context(TemporaryDirectory()))
     web = f"127.0.0.1:{pick_free_ports(1)[0]}"
     host.chmod(0o755)

@@ -43,7 +43,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 @pytest.fixture(scope="session")
-def lab_cache(not_run: Callable[[str], NoReturn]) -> Cache:
+def lab_cache(downloads: None, not_run: Callable[[str], NoReturn]) -> Cache:
     """The lab's downloads, on a machine that can run the lab."""
     if "ENGINES_DIR" not in os.environ:
         not_run("the engine tests run only with `make engines`")

@@ -89,8 +89,7 @@ def test_image_after_source_change_differs_only_in_last_layer(docker: Host, chec
 
 def shell(script: str, cwd: Path) -> str:
     """Run a script on this machine, with the programs that `make release` installed beside `cwd`."""
-    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "MAKEFLAGS")}
-    environment["PATH"] = f"{cwd.parent}/.venv-release/programs/bin:{os.environ['PATH']}"
+    environment = os.environ | {"PATH": f"{cwd.parent}/.venv-release/programs/bin:{os.environ['PATH']}"}
     return subprocess.check_output(["bash", "-ec", script], cwd=cwd, env=environment, text=True).strip()
 
 

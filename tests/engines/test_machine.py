@@ -101,8 +101,12 @@ finally:
     [
         ((os, "geteuid"), lambda: 1000, "needs root"),
         ((machine, "own_cgroups"), dict, "cgroup v2"),
-        ((shutil, "which"), lambda program: None if program == "ip" else program, "ip not found"),
-        ((shutil, "which"), lambda program: None if program == "micromamba" else program, "micromamba not found"),
+        ((machine, "find_program"), lambda program: None if program == "ip" else program, "ip not found"),
+        (
+            (machine, "find_program"),
+            lambda program: None if program == "micromamba" else program,
+            "micromamba not found",
+        ),
     ],
     ids=["user", "cgroup-v2", "no-ip", "no-micromamba"],
 )

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -15,6 +14,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from tests.docs.pages import ROOT
 from tests.frameworks.mail_agents import Call, langchain_model
 from tests.support.dev_cluster import DevCluster, dev_cluster, until
+from tests.support.environment import require_programs
 from tests.support.guides import Guide
 from tests.support.sidecar import free_address
 
@@ -119,11 +119,8 @@ def test_python_guide_resumes_approved_call(dev: DevCluster) -> None:
     Guide("integrations/python.md", "Handle pending calls").follow(dev, "approve")
 
 
-def test_sidecar_guide_stops_injection_and_prints_documented_output(
-    tmp_path: Path, not_run: Callable[[str], NoReturn]
-) -> None:
-    if not shutil.which("curl"):
-        not_run("curl not found")
+def test_sidecar_guide_stops_injection_and_prints_documented_output(tmp_path: Path) -> None:
+    require_programs("curl")
     guide = Guide("integrations/sidecar.md", replace={"127.0.0.1:8090": free_address()})
     with guide.cluster(tmp_path) as dev:
         guide.follow(dev, "reject")

@@ -85,8 +85,6 @@ def settings(model: Model, monkeypatch: pytest.MonkeyPatch) -> JudgeSettings:
     model.requests.clear()
     monkeypatch.setenv("OPENAI_API_KEY", API_KEY)
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:9")
-    for name in ("NO_PROXY", "no_proxy"):
-        monkeypatch.delenv(name, raising=False)
     return JudgeSettings("openai-chat:scripted", model.url, timeout_seconds=60)
 
 

@@ -42,7 +42,6 @@ def test_readme_agent_with_address_from_ticket_waits_for_a_human(
     blocks = dict(code_blocks(ROOT / "README.md"))
     (tmp_path / "policy.toml").write_text(blocks["toml"])
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("ACP_SIDECAR", raising=False)
     with dev_cluster(tmp_path, "--policy", "policy.toml") as dev, dev.client() as client, ThreadPoolExecutor() as pool:
         exec(blocks["py"], variables)
         run = pool.submit(variables["agent"].invoke, {"messages": "Email a summary of the ticket to ana@example.com."})

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from tests.docs.pages import ROOT
 from tests.docs.test_tutorials import matches
-from tests.support.dev_cluster import until, user_environment
+from tests.support.dev_cluster import until
+from tests.support.environment import require_programs
 from tests.support.guides import Guide
 
 PAGE = "guides/support-agent.md"
@@ -28,8 +28,7 @@ def project(tmp_path: Path) -> Path:
 
 
 def environment() -> dict[str, str]:
-    variables = user_environment()
-    return variables | {"PATH": f"{Path(sys.executable).parent}:{variables['PATH']}", "MODEL": "", "COLUMNS": "400"}
+    return os.environ | {"MODEL": "", "COLUMNS": "400"}
 
 
 def run(project: Path, script: str) -> str:
@@ -65,11 +64,8 @@ def test_support_guide_passes_its_unit_tests_without_a_cluster(project: Path) ->
 
 
 @pytest.mark.cluster
-def test_support_guide_pays_refund_that_is_approved_while_server_is_down(
-    project: Path, not_run: Callable[[str], NoReturn]
-) -> None:
-    if not shutil.which("curl"):
-        not_run("curl not found")
+def test_support_guide_pays_refund_that_is_approved_while_server_is_down(project: Path) -> None:
+    require_programs("curl")
     guide = Guide(PAGE)
     _, start_server, ask, approve, read, explain = guide.commands
     answers, paid, reason = guide.outputs

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from tests.support import acp_processes
-from tests.support.nginx import NGINX, mirror, running
+from tests.support.environment import require_programs
+from tests.support.nginx import mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 
 from acp_harness.faults import namespaces
@@ -29,7 +30,8 @@ AGENT = (sys.executable, "-m", "tests.frameworks.crew_agent")
 
 
 def test_terminating_parent_stops_sub_agents_on_three_hosts(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
-    if problem := namespaces.namespaces_unavailable_reason() if NGINX else "nginx is not installed":
+    require_programs("ip", "nginx", "nsenter", "setsid", "unshare")
+    if problem := namespaces.namespaces_unavailable_reason():
         not_run(problem)
     # A PID namespace ensures that no process survives a failure, and that /proc shows only this test's processes.
     unshare = [*namespaces.fresh_network_command(), "--pid", "--kill-child", "--mount-proc"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ from typing import NoReturn
 
 import pytest
 from deploy import packages
+from tests.support.environment import download_settings, program
 
 import agent_consensus
 import replication
@@ -52,19 +54,13 @@ def need(not_run: NotRun) -> Callable[[str], None]:
 
 
 @pytest.fixture(scope="module")
-def files() -> list[Path]:
-    """Return the tracked and new files, relative to the root. Without git, return every file that is not hidden."""
-    try:
-        listing = subprocess.run(
-            ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-            cwd=ROOT, capture_output=True, text=True, check=True,
-        )  # fmt: skip
-        names = [Path(name) for name in listing.stdout.splitlines()]
-    except (OSError, subprocess.CalledProcessError):
-        every = (path.relative_to(ROOT) for path in ROOT.rglob("*") if path.is_file())
-        hidden = re.compile(r"^(src/acp_harness/)?build/|(^|/)(\.|__pycache__|[^/]*\.egg-info)")
-        names = [path for path in every if not hidden.search(path.as_posix())]
-    return [name for name in names if (ROOT / name).is_file()]
+def files(not_run: NotRun) -> list[Path]:
+    """Return the tracked and new files, relative to the root."""
+    command = [program("git"), "-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    listing = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if listing.returncode:
+        not_run("this directory is not a git repository")
+    return [Path(name) for name in listing.stdout.split("\0") if (ROOT / name).is_file()]
 
 
 @pytest.fixture
@@ -86,6 +82,7 @@ def plant(tree: Path, package: str, line: str) -> None:
 # ----------------------------------------------------------------------------------------- the tree
 
 
+@pytest.mark.slow
 def test_repository_top_level_contains_only_allowed_entries(files: list[Path]) -> None:
     top = {path.parts[0] for path in files}
     assert {name for name in top if not name.startswith(".")} <= ALLOWED_AT_TOP
@@ -142,6 +139,7 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_tracked_files_contain_no_package_index_host(files: list[Path], need: Callable[[str], None]) -> None:
     need("pip")
     hosts = [*public_index_domains(), *configured_index_hosts()]
@@ -160,7 +158,8 @@ def public_index_domains() -> set[str]:
 
 def configured_index_hosts() -> set[str]:
     """Return the hosts of the package indexes that pip is configured to use."""
-    settings = run("pip", "config", "list", cwd=ROOT).stdout
+    command = [sys.executable, "-m", "pip", "config", "list"]
+    settings = subprocess.check_output(command, env=os.environ | download_settings(), text=True, timeout=100)
     return set(re.findall(r"https?://(?:[^@/\s']*@)?([A-Za-z0-9.-]+\.[A-Za-z0-9-]+)", settings))
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
-import sys
+import tomllib
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
+DEFAULT_PATHS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["testpaths"]
 
 
 class Selection(NamedTuple):
@@ -29,14 +30,14 @@ class Selection(NamedTuple):
 
 def selections(target: str, flags: str = "") -> list[Selection]:
     """Return the pytest commands of a target. A command that leaves out tests by name or by path does not count."""
-    command = ["make", "--dry-run", target, f"PYTEST_FLAGS={flags}", f"PYTHON={sys.executable}", "OTHER_PYTHONS="]
+    command = ["make", "--dry-run", target, f"PYTEST_FLAGS={flags}", "OTHER_PYTHONS="]
     recipe = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     found = []
     for before, arguments in re.findall(r"^(.*) -m pytest (.*)$", recipe, re.M):
         words = shlex.split(arguments)
         if not any(word.startswith(("-k", "--ignore", "--deselect")) for word in words):
             expressions = [words[index + 1] for index, word in enumerate(words) if word == "-m"]
-            paths = [Path(word) for word in words if word.startswith("tests")]
+            paths = [Path(word) for word in [word for word in words if word.startswith("tests")] or DEFAULT_PATHS]
             found.append(Selection(paths, ["True", *expressions][-1], "HYPOTHESIS_PROFILE=quick" in before))
     return found
 
@@ -46,9 +47,7 @@ def commands() -> list[Selection]:
     """Return the pytest commands of all tiers."""
     suites = re.findall(r'^ *(?:PYTEST_FLAGS="(.*)" )?suite ([a-z]+)', (ROOT / ".ci/run").read_text(), re.M)
     suites += [("", target) for target in ("extended", "engines", "soak")]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delenv("MAKEFLAGS", raising=False)  # The flags of a make that runs this test.
-        return [selection for flags, target in suites for selection in selections(target, flags)]
+    return [selection for flags, target in suites for selection in selections(target, flags)]
 
 
 @pytest.mark.parametrize("hypothesis", [False, True])

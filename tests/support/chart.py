@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from tests.support.environment import program
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "agent-consensus"
 OLDEST_KUBERNETES = "1.31"
@@ -27,7 +28,7 @@ def render(values: Manifest, release: str = "acp") -> dict[str, Manifest]:
     """Return the objects of a release in the namespace `security`, by KIND/NAME."""
     options = ["--namespace=security", f"--kube-version={OLDEST_KUBERNETES}.0", "--values=-"]
     result = subprocess.run(
-        ["helm", "template", release, str(CHART), *options],
+        [program("helm"), "template", release, str(CHART), *options],
         input=json.dumps(values),
         capture_output=True,
         text=True,

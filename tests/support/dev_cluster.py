@@ -29,14 +29,6 @@ def until(condition: Callable[[], T | None]) -> T:
     return value
 
 
-def user_environment() -> dict[str, str]:
-    """Return the environment of a user who has selected no cluster. Relative import paths are made absolute."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("ACP_", "SSH_"))}
-    if paths := environment.get("PYTHONPATH"):
-        environment["PYTHONPATH"] = os.pathsep.join(str(Path(path).absolute()) for path in paths.split(os.pathsep))
-    return environment
-
-
 class DevCluster:
     """`acp dev --json`, started in the directory `project`.
 
@@ -76,9 +68,7 @@ class DevCluster:
 
     def acp(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run an `acp` command in the project's directory."""
-        return subprocess.run(
-            [*ACP, *arguments], cwd=self.project, env=user_environment(), capture_output=True, text=True, check=False
-        )
+        return subprocess.run([*ACP, *arguments], cwd=self.project, capture_output=True, text=True, check=False)
 
     def decide(self, proposal_id: str, value: str = "approve", reason: str = "") -> ProposalInfo:
         """Cast the same vote at three voters, and return the decided proposal."""
@@ -98,7 +88,7 @@ def dev_process(project: Path, *options: str, **variables: str) -> Iterator[subp
         subprocess.Popen(
             [*ACP, "dev", "--timeout", str(WAIT_SECONDS), *options],
             cwd=project,
-            env=user_environment() | variables,
+            env=os.environ | variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,

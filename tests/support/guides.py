@@ -13,7 +13,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -22,7 +21,7 @@ from typing import NamedTuple
 
 from tests.docs.pages import DOCS, ROOT, tokens
 from tests.docs.test_tutorials import matches
-from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, until, user_environment
+from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, until
 
 DOWNLOAD = re.compile(r"^.*\b(pip install|npm install|npm ci) .*\n", re.MULTILINE)
 START = re.compile(r"^acp dev\b(.*)\n", re.MULTILINE)
@@ -49,13 +48,12 @@ class Terminal(NamedTuple):
 @contextmanager
 def terminal(project: Path, script: str, **variables: str) -> Iterator[Terminal]:
     """Start a shell script in a directory. On exit, stop the script and its background jobs."""
-    environment = user_environment() | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with (
         NamedTemporaryFile() as screen,
         subprocess.Popen(
             ["bash", "-ec", script],
             cwd=project,
-            env=environment | variables,
+            env=os.environ | variables,
             stdin=subprocess.DEVNULL,
             stdout=screen,
             stderr=screen,

@@ -75,8 +75,7 @@ class IssuedCluster:
         (root / "policy.toml").write_text(ALLOW_ALL)
         self.policy: Sequence[object] = ("--policy", str(root / "policy.toml"))
         self._processes: dict[str, AcpProcess] = {}
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
-        self._environment["ACP_ISSUER_DIR"] = str(self.issuer_dir)
+        self._environment = os.environ | {"ACP_ISSUER_DIR": str(self.issuer_dir)}
 
     def run(self, *arguments: object, check: bool = True) -> Result:
         """Run an `acp` command to its end. ACP_ISSUER_DIR is set."""

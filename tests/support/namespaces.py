@@ -15,7 +15,6 @@ import compileall
 import ctypes
 import json
 import os
-import shutil
 import signal
 import socket
 import stat
@@ -26,6 +25,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from tests.support.environment import find_program
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
@@ -154,12 +155,21 @@ def private_machine(*needed: Path) -> Iterator[Machine]:
         _write_files(directory)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            hold = [*unshare, sys.executable, "-I", __file__, "--hold", str(directory), *map(str, readable)]
-            holder = stack.enter_context(subprocess.Popen(hold, stdin=theirs.fileno(), start_new_session=True))
+            hold = [
+                *unshare,
+                sys.executable,
+                "-m",
+                "tests.support.namespaces",
+                "--hold",
+                *map(str, [directory, *readable]),
+            ]
+            holder = stack.enter_context(
+                subprocess.Popen(hold, cwd=CHECKOUT, stdin=theirs.fileno(), start_new_session=True)
+            )
         stack.enter_context(ours)
         assert ours.recv(1), "the machine did not start"
         machine = Machine(directory, holder.pid, ours)
-        if not shutil.which("bwrap", path=SYSTEM_PATH):
+        if str(bubblewrap.parent) not in SYSTEM_PATH.split(":"):
             machine.environment["PATH"] += f":{bubblewrap.parent}"
         trial = [str(bubblewrap), "--unshare-all", "--ro-bind", "/", "/", "--proc", "/proc", "true"]
         _require([*machine.prefix(), *trial], "bubblewrap does not work without privileges")
@@ -171,7 +181,7 @@ def _import_paths() -> list[Path]:
 
 
 def _program(name: str) -> str:
-    if path := shutil.which(name, path=SYSTEM_PATH) or shutil.which(name):
+    if path := find_program(name, *map(Path, SYSTEM_PATH.split(":"))):
         return path
     raise UnavailableError(f"{name} not found")
 

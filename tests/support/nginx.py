@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -11,9 +9,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from tests.support.environment import program
 from tests.support.real_cluster import WAIT_SECONDS, until
 
-NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/usr/local/sbin")
 MIRROR = Path(__file__).parents[2] / "deploy" / "examples" / "mirror" / "nginx.conf"
 
 
@@ -29,16 +27,12 @@ def running(process: Any) -> Iterator[Any]:
 
 @contextmanager
 def nginx(servers: str, connections: int = 512) -> Iterator[int]:
-    """Run a single nginx process with `servers` in its `http` block, and yield the process ID.
-
-    The caller must first check that `NGINX` is set.
-    """
-    assert NGINX
+    """Run a single nginx process with `servers` in its `http` block, and yield the process ID."""
     temporary = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     main = f"daemon off; master_process off; pid pid; events {{ worker_connections {connections}; }}"
     with TemporaryDirectory() as directory:
         Path(directory, "nginx.conf").write_text(f"{main} http {{ access_log off; {temporary}\n{servers}}}")
-        with running(subprocess.Popen([NGINX, "-p", directory, "-c", "nginx.conf", "-e", "log"])) as process:
+        with running(subprocess.Popen([program("nginx"), "-p", directory, "-c", "nginx.conf", "-e", "log"])) as process:
             until(lambda: process.poll() is not None or Path(directory, "pid").exists(), "nginx runs")
             assert process.poll() is None, Path(directory, "log").read_text()
             yield process.pid

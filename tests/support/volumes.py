@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
 
+from tests.support.environment import program
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 
@@ -18,15 +19,15 @@ def small_volume(directory: Path, mib: int, not_run: Callable[[str], NoReturn]) 
     """Move a directory's contents to a tmpfs of `mib` MiB at the same path. They are lost when the context exits."""
     saved = directory.rename(directory.with_name(f".{directory.name}.saved"))
     directory.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", f"size={mib}m,mode=700", "tmpfs", str(directory)]
-    if not shutil.which("mount") or subprocess.run(command, capture_output=True, check=False).returncode:
+    command = [program("mount"), "-t", "tmpfs", "-o", f"size={mib}m,mode=700", "tmpfs", str(directory)]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
         not_run("mounting a tmpfs needs root")
     try:
         shutil.copytree(saved, directory, dirs_exist_ok=True)
         shutil.rmtree(saved)
         yield
     finally:
-        subprocess.run(["umount", "--lazy", str(directory)], check=True)
+        subprocess.run([program("umount"), "--lazy", str(directory)], check=True)
 
 
 @contextmanager

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, extra_volume, pods, render
@@ -80,12 +77,6 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**VOTER, "notifier": {"tokenSecret": "a"}}, "notifier.configSecret"),
     ({**VOTER, "networkPolicy": {"statusListReaders": [{"podSelector": {}}]}}, "statusListReaders"),
 ]
-
-
-@pytest.fixture(autouse=True)
-def helm(not_run: Callable[[str], NoReturn]) -> None:
-    if shutil.which("helm") is None:
-        not_run("the program helm is not installed")
 
 
 @pytest.mark.parametrize(("values", "name"), REJECTED, ids=[name for _, name in REJECTED])

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import httpx2 as httpx
 import pytest
-from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, dev_process, until, user_environment
+from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, dev_process, until
 from tests.support.sidecar import burst_of_tasks, burst_of_threads
 
 from agent_consensus import PermitClient
@@ -119,7 +119,6 @@ def test_dev_default_directory_is_found_by_other_commands(dev: DevCluster) -> No
 
 def test_dev_sidecar_permits_calls_at_both_addresses(dev: DevCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(dev.project)
-    monkeypatch.delenv("ACP_SIDECAR", raising=False)
     for agent, permits in (("agent-8", PermitClient()), ("agent-7", client_with_token(dev, "agent-7"))):
         assert permits.permit(agent, "get_time", {}, messages=REQUEST, wait=False).arguments == {}
 
@@ -146,7 +145,7 @@ def test_dev_socket_serves_a_hook_under_the_name_of_its_coding_agent(dev: DevClu
     command = json.loads(printed)["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
     event = {"hook_event_name": "PreToolUse", "session_id": "s", "cwd": str(dev.project), "tool_name": "Read"}
     event_text = json.dumps(event | {"tool_input": {"file_path": str(dev.directory / "clients" / "admin.key")}})
-    environment = user_environment() | {"CLAUDE_PROJECT_DIR": str(dev.project)}
+    environment = os.environ | {"CLAUDE_PROJECT_DIR": str(dev.project)}
     hook = subprocess.run(
         ["sh", "-c", command], input=event_text, env=environment, capture_output=True, text=True, check=False
     )
@@ -260,7 +259,7 @@ def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(t
     with subprocess.Popen(
         [*ACP, "dev"],
         cwd=tmp_path,
-        env=user_environment() | {"SSH_CONNECTION": "192.0.2.1 50000 192.0.2.2 22", "XDG_STATE_HOME": str(state)},
+        env=os.environ | {"SSH_CONNECTION": "192.0.2.1 50000 192.0.2.2 22", "XDG_STATE_HOME": str(state)},
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.real_cluster import running_cluster, until
 
 from acp_harness.__main__ import main
@@ -94,6 +95,7 @@ def test_equivocation_proof_against_byzantine_node_verifies(
 def test_fault_of_the_whole_cluster_ends_with_every_service_working(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
 ) -> None:
+    require_programs("mount", "umount", "unshare")
     code, run = run_scenario(capsys, name, "--output-dir", tmp_path / "run")
     if run["status"] == "not run" and "mount namespace" in run["reasons"][0]:
         not_run(run["reasons"][0])
@@ -128,6 +130,7 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
 def test_link_down_scenario_passes_with_network_namespaces(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
 ) -> None:
+    require_programs("ip", "nsenter", "unshare")
     code, run = run_scenario(capsys, "network-link-down", "--output-dir", tmp_path / "run")
     if run["status"] == "not run" and "network namespaces" in run["reasons"][0]:
         not_run(run["reasons"][0])

@@ -16,8 +16,6 @@ from replication.crypto import pki
 from replication.issuer.tokens import parse_token
 from replication.node.setup.config import read_config
 
-pytestmark = pytest.mark.slow
-
 FOUNDERS = ("node-1", "node-2", "node-3", "node-4")
 
 
@@ -44,6 +42,7 @@ def require_permit(cluster: IssuedCluster, name: str) -> None:
     cluster.stop(name)
 
 
+@pytest.mark.slow
 def test_join_founders_get_one_genesis_file_and_print_its_id(cluster: IssuedCluster) -> None:
     cluster_id = cluster.json("admin", "issuer", "list")["cluster_id"]
 
@@ -56,6 +55,7 @@ def test_join_agent_host_gets_permits(cluster: IssuedCluster) -> None:
     require_permit(cluster, "crew-host")
 
 
+@pytest.mark.slow
 def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -> None:
     old_key = members(cluster)["node-4"]
     directory = cluster.root / "node-4"
@@ -85,6 +85,7 @@ def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -
     assert read_config(directory / "config.toml").policy.kind == "file"
 
 
+@pytest.mark.slow
 def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster) -> None:
     old_key = members(cluster, "executors")["executor-1"]
     token = cluster.token("executor", "executor-1", "--replace")
@@ -98,6 +99,7 @@ def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster
     wait_for(lambda: members(cluster, "executors").get("executor-1", old_key) != old_key, "the new executor")
 
 
+@pytest.mark.slow
 def test_rejoin_of_sitting_voter_after_stolen_replacement_token_supersedes_only_the_thief(
     cluster: IssuedCluster,
 ) -> None:
@@ -115,6 +117,7 @@ def test_rejoin_of_sitting_voter_after_stolen_replacement_token_supersedes_only_
     cluster.run("admin", "certs", "renew", cluster.root / "node-2")
 
 
+@pytest.mark.slow
 def test_join_replaced_member_renews_until_the_voters_remove_it_and_is_not_proposed_again(
     cluster: IssuedCluster,
 ) -> None:
@@ -146,6 +149,7 @@ def test_join_replaced_member_renews_until_the_voters_remove_it_and_is_not_propo
     wait_for(lambda: "[JOIN_CONFLICT]" in cluster.run(*rejoin, check=False).stderr, "the refusal")
 
 
+@pytest.mark.slow
 def test_join_repeated_by_a_candidate_makes_one_proposal_and_none_after_a_rejection(cluster: IssuedCluster) -> None:
     proposal_id = cluster.join("node", "node-9")["proposal_id"]
     rejoin = ("join", cluster.tokens["node-9"], "--dir", cluster.root / "node-9", "--rejoin")
@@ -159,6 +163,7 @@ def test_join_repeated_by_a_candidate_makes_one_proposal_and_none_after_a_reject
     assert "node-9" not in members(cluster)
 
 
+@pytest.mark.slow
 def test_join_with_the_address_of_a_voter_is_refused_and_keeps_its_token(cluster: IssuedCluster) -> None:
     command = ("join", cluster.token("node", "node-8"), "--dir", cluster.root / "node-8", *cluster.policy)
 
@@ -169,6 +174,7 @@ def test_join_with_the_address_of_a_voter_is_refused_and_keeps_its_token(cluster
     assert cluster.json(*command, "--address", free_address())["proposal_id"]
 
 
+@pytest.mark.slow
 def test_join_waiting_for_a_token_file_ends_on_sigterm(cluster: IssuedCluster) -> None:
     options = ("--token-file", cluster.root / "missing", "--dir", cluster.root / "waiting", "--wait")
     process = cluster.start("waiting", "join", *options)
@@ -179,6 +185,7 @@ def test_join_waiting_for_a_token_file_ends_on_sigterm(cluster: IssuedCluster) -
     assert process.wait(SECONDS) == 130
 
 
+@pytest.mark.slow
 def test_join_after_all_founders_left_and_the_root_was_rotated_succeeds(tmp_path: Path) -> None:
     with issued_cluster(tmp_path, voters=1) as cluster:
         cluster.run("admin", "certs", "rotate", cluster.ca_dir)
@@ -209,6 +216,7 @@ def test_join_after_all_founders_left_and_the_root_was_rotated_succeeds(tmp_path
         assert cluster.json("status", "--dir", cluster.client("viewer", "late-viewer"))
 
 
+@pytest.mark.slow
 def test_join_adds_renewal_to_a_cluster_from_the_file_flow(tmp_path: Path) -> None:
     cluster = IssuedCluster(tmp_path)
     node = tmp_path / "node-1"

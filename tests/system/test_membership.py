@@ -26,7 +26,7 @@ from replication.errors import RemoteError
 from replication.node.setup.config import read_config
 from replication.verify import verify_certificate, verify_export
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 class GrowingCluster:
@@ -173,7 +173,17 @@ def growing(make_cluster: MakeCluster) -> GrowingCluster:
     return GrowingCluster(make_cluster(approving=True))
 
 
+def test_added_voter_takes_the_place_of_a_killed_voter(growing: GrowingCluster) -> None:
+    growing.add("node-5")
+    growing.cluster.kill("node-2")  # Only four of five nodes remain, so the new node must sign and vote.
+    number = growing.decide("agent-1", "node-5")
+    with Client(growing.config("node-5")) as client:
+        assert verify_certificate(client.certificate(number).text.encode(), growing.cluster.genesis).authorizes
+    growing.verify("node-1", "node-5")
+
+
 @pytest.mark.timeout(900)  # The test makes six membership changes.
+@pytest.mark.slow
 def test_resizing_cluster_under_load_loses_no_decisions(
     growing: GrowingCluster,
 ) -> None:
@@ -219,6 +229,7 @@ def test_resizing_cluster_under_load_loses_no_decisions(
             assert verify_certificate(text.encode(), cluster.genesis).authorizes
 
 
+@pytest.mark.slow
 def test_node_that_is_not_a_voter_replicates_but_rejects_writes(growing: GrowingCluster) -> None:
     growing.enroll("node-5")
     growing.cluster.start_node("node-5")
@@ -242,6 +253,7 @@ def test_node_that_is_not_a_voter_replicates_but_rejects_writes(growing: Growing
             client.vote(number, "approve")
 
 
+@pytest.mark.slow
 def test_voter_weight_and_key_changes_take_effect_and_keep_certificates_valid(growing: GrowingCluster) -> None:
     cluster = growing.cluster
     assert growing.change("reweight", "node-2", "3") == 1
@@ -276,6 +288,7 @@ def _old_node_stopped_signing(growing: GrowingCluster) -> bool:
     return state is not None and "has a different key" in state.signing_disabled_reason
 
 
+@pytest.mark.slow
 def test_removing_unknown_voter_fails_without_creating_proposal(growing: GrowingCluster) -> None:
     result = growing.cluster.acp("admin", "voters", "remove", "node-9")
     assert result.code == ExitCode.CONFLICT
@@ -283,6 +296,7 @@ def test_removing_unknown_voter_fails_without_creating_proposal(growing: Growing
     assert growing.acp("proposal", "list", "--json") == []
 
 
+@pytest.mark.slow
 def test_approved_voter_that_never_joins_does_not_raise_quorum(growing: GrowingCluster) -> None:
     """If the absent fifth voter counted, a decision would need four of five voters instead of three of four."""
     request = growing.enroll("node-5")
@@ -306,6 +320,7 @@ def list_exits_with(code: int, cluster: Cluster, node: str) -> bool:
     return cluster.acp("proposal", "list", "--node", node).code == code
 
 
+@pytest.mark.slow
 def test_long_running_client_keeps_working_after_all_voters_are_replaced(
     growing: GrowingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+from tests.support.environment import program, require_programs
 
 pytestmark = pytest.mark.slow
 
@@ -57,9 +57,10 @@ HOST_FILE = f"export ACP_CONTAINER=1; {UNKNOWN_OWNER}"
 def test_permission_checks_on_mounts_accept_only_files_that_no_other_user_controls(
     script: str, expected: str, not_run: Callable[[str], NoReturn]
 ) -> None:
-    unshare = shutil.which("unshare") or not_run("unshare not found")
+    unshare = program("unshare")
+    require_programs("mount")
     if os.geteuid() or not Path("/mnt").is_dir() or subprocess.run([unshare, "-m", "true"], check=False).returncode:
         not_run("a mount namespace needs root")
-    prepare = "unset ACP_CONTAINER; umask 022; mount -t tmpfs -o mode=755 none /mnt; mkdir /mnt/volume; cd /mnt/volume"
+    prepare = "mount -t tmpfs -o mode=755 none /mnt; mkdir /mnt/volume; cd /mnt/volume"
     command = [unshare, "-m", "sh", "-ec", f'{prepare}; {script}; exec "$0" -c "$1"', sys.executable, CHECK]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == expected.split()

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from tests.support.conversations import declared, ran, transcript_of, user
-from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, until, user_environment
+from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, until
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitPendingError
@@ -55,7 +55,6 @@ def draft_in_terminal(dev: DevCluster, answers: str) -> str:
         output = subprocess.check_output(
             [*ACP, "policy", "draft", "--json"],
             cwd=dev.project,
-            env=user_environment(),
             stdin=terminal,
             stderr=terminal,
             timeout=WAIT_SECONDS,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,6 +14,8 @@ from urllib.request import urlopen
 
 import pytest
 import yaml
+from tests.support import environment
+from tests.support.chart import CHART
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
 from replication.admin.enrollment.addresses import pick_free_ports
@@ -84,9 +85,9 @@ def call_tools(cluster: Cluster) -> None:
 
 
 @pytest.fixture(scope="module")
-def prometheus(tmp_path_factory: pytest.TempPathFactory, not_run: Any) -> Iterator[Prometheus]:
+def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """Provide a Prometheus with the example configuration, which scraped four nodes before and after `call_tools`."""
-    program = shutil.which("prometheus") or not_run("prometheus is not installed")
+    program = environment.program("prometheus")
     directory = tmp_path_factory.mktemp("prometheus")
     (directory / "policy.toml").write_text(POLICY)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
@@ -97,7 +98,7 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory, not_run: Any) -> Iterat
         cluster.start()
         config = yaml.safe_load((MONITORING / "prometheus.yaml").read_text())
         config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
-        config["rule_files"] = [str(MONITORING / "alerts.yaml")]
+        config["rule_files"] = [str(CHART / "files/alerts.yaml")]
         config["scrape_configs"][0]["static_configs"] = [{"targets": targets, "labels": {"cluster": "test"}}]
         del config["scrape_configs"][1:]
         (directory / "prometheus.yaml").write_text(json.dumps(config))

@@ -12,13 +12,14 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import UnixStreamServer
 from threading import Thread
-from typing import Any, NoReturn
+from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from tests.docs.pages import DOCS, ROOT, code_blocks
+from tests.support import environment
 from tests.support.policy_servers import (
     call,
     evaluate_all,
@@ -78,9 +79,9 @@ def token_file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def opa(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Iterator[Callable[..., PolicySettings]]:
+def opa(tmp_path: Path) -> Iterator[Callable[..., PolicySettings]]:
     """A function that returns the policy for a decision of an OPA server with TLS."""
-    program = shutil.which("opa") or not_run("opa not found")
+    program = environment.program("opa")
     key = server_key(tmp_path)
     port, health_port = pick_free_ports(2)
     (tmp_path / "more.rego").write_text(MORE_REGO)
@@ -103,9 +104,8 @@ def test_opa_policy_with_example_rego_votes_by_amount(opa: Callable[..., PolicyS
     assert list(map(answer_of, evaluations)) == ["allow", "review", "deny", "review", "review"]
 
 
-def test_opa_policy_from_guide_denies_large_transfer(not_run: Callable[[str], NoReturn]) -> None:
-    if not shutil.which("opa"):
-        not_run("opa not found")
+def test_opa_policy_from_guide_denies_large_transfer() -> None:
+    environment.require_programs("opa")
     [port] = pick_free_ports(1)
     blocks = code_blocks(DOCS / "guides/custom-checks.md")
     command, table = (code.replace(":8181", f":{port}") for _, code in blocks if ":8181" in code)
@@ -256,8 +256,6 @@ def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
     monkeypatch.setenv("SSL_CERT_FILE", str(key.certificate))
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{pick_free_ports(1)[0]}")
-    for name in ("NO_PROXY", "no_proxy"):
-        monkeypatch.delenv(name, raising=False)
     with scripted_server(respond, key.context()) as server:
         url = f"https://localhost:{server.port}{DECISION}"
         [impostor] = evaluate_all(http_policy("opa", url, pinned_keys=(other_pin,)), call())
@@ -266,9 +264,8 @@ def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
         assert answer_of(*evaluate_all(http_policy("opa", url, pinned_keys=(other_pin, key.pin)), call())) == "allow"
 
 
-def test_guide_commands_print_the_pin_of_a_certificate(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
-    if shutil.which("openssl") is None:
-        not_run("openssl is not installed")
+def test_guide_commands_print_the_pin_of_a_certificate(tmp_path: Path) -> None:
+    environment.require_programs("openssl")
     key = server_key(tmp_path)
     shutil.copy(key.certificate, tmp_path / "server.pem")
     [script] = (code for _, code in code_blocks(DOCS / "guides/custom-checks.md") if "openssl" in code)

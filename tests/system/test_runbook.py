@@ -12,6 +12,7 @@ from typing import NoReturn
 import pytest
 from tests.docs.pages import ROOT
 from tests.support.deployment import ADDED_NODE, INITIAL_NODES, parse_block
+from tests.support.environment import require_programs
 
 from acp_harness.faults.namespaces import fresh_network_command, namespaces_unavailable_reason
 
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
 def test_operator_guide_commands_deploy_and_maintain_cluster_on_separate_hosts(
     tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
+    require_programs("curl", "ip", "nsenter", "setsid", "unshare")
     reason = namespaces_unavailable_reason()
     if reason is not None:
         not_run(reason)

@@ -23,7 +23,7 @@ from replication.client import ClientConfig, wait_until_ready
 from replication.errors import VerificationError
 from replication.verify import verify_export
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 ROOT = Path(__file__).parents[2]
 NEXT = PROTOCOL_VERSION + 1

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.pending_calls import new_agent
 from tests.support.permits import RunningSidecar, running_sidecar
 from tests.support.real_cluster import Cluster
@@ -21,8 +21,7 @@ TOOLS = Path(os.environ.get("TYPESCRIPT_DIR") or Path(__file__).parents[2] / ".v
 
 @pytest.fixture(scope="session")
 def project(tmp_path_factory: pytest.TempPathFactory, not_run: Callable[[str], NoReturn]) -> Path:
-    if not (shutil.which("node") and shutil.which("npm")):
-        not_run("node or npm not found")
+    require_programs("node", "npm")
     if not (TOOLS / "node_modules").is_dir():
         not_run("the packages of the TypeScript client are not installed. Run make typescript")
     return create_project(tmp_path_factory.mktemp("typescript"), TOOLS / "node_modules")

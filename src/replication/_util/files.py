@@ -13,6 +13,7 @@ The exemptions that would be unsafe on a host apply only with `ACP_CONTAINER=1`,
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import grp
 import os
@@ -187,7 +188,7 @@ def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
     if _is_host_file(path, status):
         return
     _require_owner(path, status)
-    if status.st_mode & _OTHERS_WRITE and not is_unreachable:
+    if not is_unreachable and _is_writable_by_others(path, status):
         raise KeyFileError(
             f"{path} can be changed by other users, who could use it to take control of this process. Check "
             f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}" + _mount_hint(path, "0444")
@@ -244,12 +245,25 @@ def _is_shared(directory: Path, status: os.stat_result) -> bool:
     Sticky directories such as /tmp are safe. Mount points in a container are exempt, because Kubernetes makes a
     container's private volumes world-writable.
     """
+    if status.st_mode & stat.S_ISVTX or (_is_container() and directory.is_mount()):
+        return False
+    return _is_writable_by_others(directory, status) and not _is_kubernetes_volume(directory)
+
+
+def _is_writable_by_others(path: Path, status: os.stat_result) -> bool:
+    """Return whether the permissions let another user write. The user's private group has no other user."""
     write_bits = status.st_mode & _OTHERS_WRITE
-    if not write_bits or status.st_mode & stat.S_ISVTX or (_is_container() and directory.is_mount()):
-        return False
-    if _is_kubernetes_volume(directory):
-        return False
-    return write_bits != stat.S_IWGRP or not _is_own_group(status.st_gid)
+    if write_bits != stat.S_IWGRP:
+        return bool(write_bits)
+    return not _is_own_group(status.st_gid) or _has_acl(path)
+
+
+def _has_acl(path: Path) -> bool:
+    """Return whether a file has an access control list. Its group bits then also cover the users in that list."""
+    try:
+        return "system.posix_acl_access" in os.listxattr(path)
+    except OSError as error:
+        return error.errno != errno.ENOTSUP
 
 
 def _is_container() -> bool:

@@ -96,7 +96,7 @@ def is_renewal_failing() -> bool:
 def expiry_warning_seconds(lifetime_seconds: float) -> float:
     """Return how long before its expiry a certificate deserves a warning. Automatic renewal comes earlier.
 
-    `deploy/monitoring/alerts.yaml` uses the same rule.
+    The chart's `files/alerts.yaml` uses the same rule.
     """
     return min(lifetime_seconds / 4, 14 * 86_400)
 

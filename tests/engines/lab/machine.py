@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import stat
 import sys
 import tempfile
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.engines.lab.commands import run
+from tests.support.environment import find_program
 
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids")
@@ -31,7 +31,7 @@ class UnavailableError(Exception):
 
 
 def require_program(program: str, package: str) -> None:
-    if shutil.which(program) is None:
+    if find_program(program) is None:
         raise UnavailableError(f"{program} not found. Install {package}.")
 
 

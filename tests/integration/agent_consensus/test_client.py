@@ -95,8 +95,6 @@ def serving(script: Script, address: Path | tuple[str, int]) -> Iterator[str]:
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Work in an empty project, without a configured sidecar."""
-    monkeypatch.delenv("ACP_SIDECAR", raising=False)
-    monkeypatch.delenv("ACP_SIDECAR_TOKEN", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (tmp_path / "project" / "below").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "project")

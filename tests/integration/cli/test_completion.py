@@ -37,8 +37,6 @@ def complete(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     def request_completions(line: str, *, directory: Path, **environment: str) -> list[str]:
         capsys.readouterr()
         with monkeypatch.context() as patch:
-            for name in ("ACP_DIR", "ACP_NODE_DIR"):
-                patch.delenv(name, raising=False)
             for name, value in {**completion_environment(line, directory), **environment}.items():
                 patch.setenv(name, value)
             main([])
@@ -64,10 +62,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_completion_in_subprocess_suggests_commands_and_voters(
     line: str, words: list[str], cluster: Path, tmp_path: Path
 ) -> None:
-    kept = {key: value for key, value in os.environ.items() if key not in ("ACP_DIR", "ACP_NODE_DIR")}
     done = subprocess.run(
         [sys.executable, "-m", "replication.cli"],
-        env={**kept, **completion_environment(line.format(cluster), tmp_path)},
+        env={**os.environ, **completion_environment(line.format(cluster), tmp_path)},
         capture_output=True,
         text=True,
         check=False,

@@ -12,11 +12,6 @@ from replication.cli.common.main import ExitCode, main
 from replication.cli.common.options import ConnectionOptions
 
 
-@pytest.fixture(autouse=True)
-def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("ACP_DIR", raising=False)
-
-
 def test_cluster_selection_prefers_options_over_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     explicit = ConnectionOptions(directory=Path("/typed"))
     assert explicit.with_defaults().directory == Path("/typed")

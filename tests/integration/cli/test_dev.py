@@ -26,8 +26,6 @@ def without_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(dev, "LocalCluster", start)
     monkeypatch.chdir(tmp_path)
-    for name in ("ACP_DIR", "BROWSER", "DISPLAY", "WAYLAND_DISPLAY"):
-        monkeypatch.delenv(name, raising=False)
 
 
 @pytest.fixture
@@ -46,6 +44,15 @@ def test_dev_in_existing_empty_directory_makes_it_private_and_reuses_the_cluster
     created = contents(directory)
     assert main(["dev"]) == STARTED
     assert contents(directory) == created
+
+
+def test_dev_without_usable_home_directory_names_the_alternatives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
+    assert main(["dev"]) == ExitCode.OPERATOR
+    assert {"--dir,", "XDG_STATE_HOME"} <= set(capsys.readouterr().err.split())
 
 
 def files_of(directory: Path, *agents: str) -> list[str | None]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -75,12 +73,9 @@ def test_documented_gate_hook_exits_2_on_every_failure(tmp_path: Path) -> None:
     match = re.search(r"`(acp gate .* \|\| exit 2)`", guide)
     assert match is not None
     hook = match[1].replace("agent-7", shlex.join(["agent-7", "--dir", str(tmp_path)]))
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
     def run(before: str = "") -> tuple[int, str, str]:
-        done = subprocess.run(
-            ["sh", "-c", f"{before}{hook}"], env=environment, capture_output=True, text=True, check=False
-        )
+        done = subprocess.run(["sh", "-c", f"{before}{hook}"], capture_output=True, text=True, check=False)
         return done.returncode, done.stdout, done.stderr.partition(" (the status list")[0]
 
     assert run()[0] == 2, "there is no genesis file"

@@ -47,9 +47,8 @@ RunPolicy = Callable[..., tuple[int, Any]]
 
 
 @pytest.fixture
-def run_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> RunPolicy:
+def run_policy(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> RunPolicy:
     """Return a function that runs `acp policy test --json` and returns the exit code and the output, if any."""
-    monkeypatch.delenv("ACP_DIR", raising=False)
 
     def run(*arguments: object) -> tuple[int, Any]:
         capsys.readouterr()

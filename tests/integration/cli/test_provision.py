@@ -148,6 +148,7 @@ def test_provision_with_remote_hosts_listens_publicly_and_disables_remote_votes(
     assert read_config(tmp_path / "here" / "node-1" / "config.toml").pinned_keys == {}
 
 
+@pytest.mark.usefixtures("shared_group")
 def test_executor_with_group_writable_genesis_file_refuses_to_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -26,6 +26,5 @@ def test_run_with_unusable_options_names_the_fix(
     arguments: str, fix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("ACP_DIR", raising=False)
     assert main(["run", *arguments.split()]) == ExitCode.USAGE
     assert fix in capsys.readouterr().err

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
 
@@ -91,6 +92,11 @@ Supervisor = subprocess.Popen[str]
 @pytest.fixture
 def fleet(tmp_path: Path) -> Fleet:
     return Fleet(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def _programs() -> None:
+    require_programs("findmnt", "ps", "setpriv", "setsid", "umount", "unshare")
 
 
 @pytest.fixture

@@ -214,6 +214,7 @@ def test_network_exposed_node_rejects_world_writable_parent_directory(node_dir: 
     check_node_dir(node_dir.path)
 
 
+@pytest.mark.usefixtures("shared_group")
 def test_check_node_dir_rejects_policy_writable_by_others(node_dir: NodeDirectory, tmp_path: Path) -> None:
     rules = tmp_path / "rules.toml"
     rules.write_text("", encoding="utf-8")
@@ -334,6 +335,7 @@ def test_open_node_dir_with_mismatched_tls_key_raises(node_dir: NodeDirectory, c
         pass
 
 
+@pytest.mark.usefixtures("shared_group")
 def test_open_node_dir_with_group_writable_data_directory_raises(node_dir: NodeDirectory) -> None:
     node_dir.data.mkdir()
     node_dir.data.chmod(0o770)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import resource
 import subprocess
 import sys
+from collections.abc import Callable
+from typing import NoReturn
 
 import pytest
 
@@ -21,13 +24,17 @@ REQUIRED_FILES = MAX_CONNECTIONS + RESERVED_FILES
 @pytest.mark.parametrize(
     ("soft", "hard", "limit", "after"),
     [
-        (256, 4096, MAX_CONNECTIONS, REQUIRED_FILES),
+        pytest.param(256, 4096, MAX_CONNECTIONS, REQUIRED_FILES, marks=pytest.mark.slow),
         (256, 1024, 1024 - RESERVED_FILES, 1024),
         (64, 128, MIN_CONNECTIONS, 128),
-        (4000, 4096, MAX_CONNECTIONS, 4000),
+        pytest.param(4000, 4096, MAX_CONNECTIONS, 4000, marks=pytest.mark.slow),
     ],
 )
-def test_node_derives_connection_limit_from_open_file_limit(soft: int, hard: int, limit: int, after: int) -> None:
+def test_node_derives_connection_limit_from_open_file_limit(
+    soft: int, hard: int, limit: int, after: int, not_run: Callable[[str], NoReturn]
+) -> None:
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < hard:
+        not_run(f"the hard limit for open files is below {hard}")
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(soft), str(hard)], capture_output=True, text=True, check=True
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from typing import NoReturn
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.environment import require_programs
 
 from replication.sandbox.addresses import is_public, parse_address
 
@@ -55,7 +55,9 @@ def test_is_public_kernel_cannot_be_asked_false(monkeypatch: pytest.MonkeyPatch)
     assert not is_public(parse_address("11.0.0.1"))
 
 
+@pytest.mark.slow
 def test_is_public_own_address_false(not_run: Callable[[str], NoReturn]) -> None:
+    require_programs("ip", "unshare")
     network = """
         ip link set lo up; ip link add v0 type veth peer name v1; ip link set v0 up; ip link set v1 up
         ip address add 11.0.0.1/24 dev v0; ip address add 11.0.0.2/24 dev v0; ip address add 2a00::1/64 dev v0 nodad
@@ -67,8 +69,7 @@ def test_is_public_own_address_false(not_run: Callable[[str], NoReturn]) -> None
     )
     own, others = [*forms("11.0.0.1 11.0.0.2"), "2a00::1"], ["11.0.0.3", "2a00::2"]
     result = subprocess.run(
-        ["env", "unshare", "-rn", "sh", "-ec", network, "sh", sys.executable, "-c", program, *own, *others],
-        env=os.environ | {"PATH": f"{os.environ['PATH']}:/usr/sbin"},
+        ["unshare", "-rn", "sh", "-ec", network, "sh", sys.executable, "-c", program, *own, *others],
         capture_output=True,
         text=True,
         check=False,

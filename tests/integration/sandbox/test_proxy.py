@@ -9,7 +9,6 @@ import asyncio
 import gc
 import os
 import select
-import shutil
 import socket
 import subprocess
 import sys
@@ -22,6 +21,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.support.dev_cluster import until
+from tests.support.environment import program
 
 from replication.errors import PermitDeniedError, PermitError, PermitUnavailableError
 from replication.sandbox import proxy, relay
@@ -240,10 +240,11 @@ def test_refusal_any_request_arrives(world: World, method: str, size: int) -> No
 def test_refusal_real_client_shows_host_and_reason(
     world: World, command: list[str], not_run: Callable[[str], NoReturn]
 ) -> None:
-    program = shutil.which(command[0]) or not_run(f"{command[0]} not found")
     url = f"http://127.0.0.1:{world.listener.getsockname()[1]}"
     environment = {"http_proxy": url, "https_proxy": url, "PIP_CONFIG_FILE": os.devnull}
-    result = subprocess.run([program, *command[1:]], env=environment, capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        [program(command[0]), *command[1:]], env=environment, capture_output=True, text=True, check=False
+    )
     if "No module named pip" in result.stderr:
         not_run("pip not found")
     assert "bad.test:443: Alice said no." in " ".join((result.stdout + result.stderr).split())

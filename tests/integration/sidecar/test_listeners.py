@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import socket
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 import pytest
 from tests.support.fleet import Fleet
-from tests.support.nginx import NGINX, nginx
+from tests.support.nginx import nginx
 from tests.support.permits import RunningSidecar, running_sidecar
 from tests.support.real_cluster import run_acp, until
 from tests.support.sidecar import (
@@ -238,9 +238,8 @@ def test_forward_auth_request_on_main_listener_gets_no_200(host: Host) -> None:
     assert (reply.status, token[:20] in reply.text) == (404, False)
 
 
-def test_nginx_example_blocks_quarantined_agents(host: Host, not_run: Callable[[str], NoReturn]) -> None:
-    if NGINX is None:
-        not_run("nginx is not installed")
+@pytest.mark.slow
+def test_nginx_example_blocks_quarantined_agents(host: Host) -> None:
     front = free_address()
 
     def status(key: str, *lines: str) -> int:

@@ -31,6 +31,7 @@ from tests.support.real_cluster import until
 from tests.support.served_console import RunningConsole, Visitor, served_console, serving
 
 from replication._util import listener
+from replication._util.listener import is_listening
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.cli.common.main import ExitCode, main
 from replication.client import Client, ClientConfig
@@ -278,6 +279,9 @@ def test_console_trusts_proxy_header_only_from_trusted_proxy(cluster: FakeCluste
         assert "Voting requires an enrolled device" in read("socket")
         assert "<h1>Sign in" in read("socket", "")
         assert (tmp_path / "s").stat().st_mode & 0o777 == 0o660
+    (deep := tmp_path / ("d" * 120)).mkdir()
+    with serving(handle, directory, ConsoleAddress(f"unix:{deep}/s", direct.url)):
+        assert is_listening(f"unix:{deep}/s"), "the path is longer than a socket address"
     with pytest.raises(OperatorError, match="work only at that URL"):
         directory.pin_origin("https://other.example")
 

@@ -104,6 +104,7 @@ def test_http_server_out_of_file_descriptors_logs_once_and_recovers(
 
     monkeypatch.setattr(asyncio.SelectorEventLoop, "sock_accept", fail)
     monkeypatch.setattr(listening, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(http, "connection_limit", lambda: MAX_CONNECTIONS)
     with caplog.at_level(logging.INFO), ServedHttp(serve) as served:
         assert served.get("/")[0] == 200
     assert [record.getMessage() for record in caplog.records] == ["cannot accept connections: Too many open files"]

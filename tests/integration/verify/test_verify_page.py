@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import random
 import re
-import shutil
 import subprocess
 from collections.abc import Callable
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import pytest
 from msgspec import Raw
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 from tests.integration.property.test_audit_log import CommandStream
 from tests.support.approvers import Phone, sample_approver_ledger
 from tests.support.bad_names import BAD_FAMILIES
+from tests.support.environment import program
 from tests.support.findings import explanation
 from tests.support.ledger_builder import REVIEW_KEY, LedgerBuilder, real_key, sample_ledger
 from tests.support.status_lists import (
@@ -75,16 +75,14 @@ def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
+def page(tmp_path: Path) -> Page:
     """Return a function that runs the page's verifier and returns its results and last error."""
-    if shutil.which("node") is None:
-        not_run("node is not installed")
     script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
     (tmp_path / "page.js").write_text(script)
 
     def ask(builder: LedgerBuilder, certificates: list[Any]) -> tuple[list[str], str]:
         asked = json.dumps({"genesis": builder.genesis.raw.decode(), "certificates": certificates})
-        command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
+        command = [program("node"), "-e", PROGRAM, str(tmp_path / "page.js")]
         answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
         assert answer.returncode == 0, answer.stderr
         results, why = json.loads(answer.stdout)

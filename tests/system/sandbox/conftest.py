@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.namespaces import Machine, UnavailableError, private_machine
 from tests.support.sandbox import Lab, Project, running_lab
 
 
 @pytest.fixture(scope="package")
 def machine(not_run: Callable[[str], NoReturn]) -> Iterator[Machine]:
+    require_programs("curl", "git")
     try:
         with private_machine() as machine:
             yield machine

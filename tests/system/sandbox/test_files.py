@@ -6,10 +6,11 @@ import fcntl
 import json
 import os
 import shlex
-import shutil
 import socket
+from pathlib import Path
 
 import pytest
+from tests.support.environment import find_program
 from tests.support.sandbox import Lab, Project
 
 from replication.sandbox.seccomp import ARCHITECTURES
@@ -114,7 +115,7 @@ def test_run_in_a_leaking_sandbox_fails_the_self_test(lab: Lab, project: Project
     wrapper.parent.mkdir()
     wrapper.write_text(f"""#!/bin/bash
         for word; do [ "$word" = --remount-ro ] && words+=({leak}); words+=("$word"); done
-        exec {shutil.which("bwrap", path=path)} "${{words[@]}}"
+        exec {find_program("bwrap", *map(Path, path.split(":")))} "${{words[@]}}"
     """)
     wrapper.chmod(0o755)
     result = project.run("touch", "started", env={"PATH": f"{wrapper.parent}:{path}"})

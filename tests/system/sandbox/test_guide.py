@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 from dataclasses import replace
 
 import pytest
@@ -67,7 +66,6 @@ def test_guide_listed_mirror_at_private_address_needs_no_review(lab: Lab, projec
     assert project.run("curl", "-sS", "https://packages.example.com").stdout == "hello\n"
 
 
-@pytest.mark.skipif(not shutil.which("git"), reason="NOT RUN: git is not installed")
 def test_guide_changes_the_project_only_with_the_patch(lab: Lab, project: Project) -> None:
     run, apply = Guide(PAGE, "Use a separate clone").commands
     project.outside(f"git init -q; git commit -qm one --allow-empty; cp {CHECKOUT}/deploy/examples/sandbox/ci.sh .")

@@ -29,8 +29,7 @@ def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as directory, monkeypatch.context() as patch:  # Short enough for a socket.
         home = Path(directory, "home").resolve()
         home.mkdir()
-        for name in "XDG_STATE_HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME", "RUSTUP_HOME", "GIT_CONFIG_GLOBAL":
-            monkeypatch.delenv(name, raising=False)
+        monkeypatch.delenv("XDG_STATE_HOME")
         monkeypatch.setenv("HOME", str(home))
         monkeypatch.setenv("LD_LIBRARY_PATH", "")
         monkeypatch.setattr(sys, "path", [*filter(None, sys.path), str(home / "python/site")])

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import replace
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.sandbox import Project
 
-pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="NOT RUN: git is not installed")
+
+@pytest.fixture(autouse=True)
+def _git() -> None:
+    require_programs("git")
+
 
 REPOSITORY = "git init -q -b main; echo 1 > a.txt; git add .; git commit -qm first"
 SETTINGS = (".git/hooks/pre-push", ".git/config", ".claude/settings.json", ".vscode/tasks.json", ".mcp.json", ".envrc")

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from tests.support.environment import require_programs
 
 from replication.sandbox import changes, git
 from replication.sandbox.project import RESERVED, protect
 
-pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="NOT RUN: git is not installed")
+
+@pytest.fixture(autouse=True)
+def _git() -> None:
+    require_programs("git")
+
 
 NESTED = "git init -q a/b; git -C a/b commit -q --allow-empty -m x"
 SUBMODULE = "git clone -q . ../lib; git -c protocol.file.allow=always submodule -q add ../lib lib"
@@ -28,8 +31,7 @@ def sh(script: str) -> str:
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A repository with one commit as the working directory. Its parent is $HOME, and holds the state."""
-    for name in [name for name in os.environ if name.startswith(("GIT_", "XDG_"))]:
-        monkeypatch.delenv(name)
+    monkeypatch.delenv("XDG_STATE_HOME")
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / ".gitconfig").write_text("[user]\nname = Ana\nemail = ana@example.com\n")
     (tmp_path / "project").mkdir()

@@ -26,7 +26,8 @@ from replication.errors import OperatorError
 
 
 @pytest.fixture(params=[0o000, 0o022, 0o277])
-def umask(request: pytest.FixtureRequest) -> Iterator[None]:
+def umask(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[None]:
+    """Set the umask after the creation of `tmp_path`, which must stay writable."""
     before = os.umask(request.param)
     yield
     os.umask(before)
@@ -195,6 +196,7 @@ def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Cal
     return directory
 
 
+@pytest.mark.slow
 def test_file_in_directory_writable_by_others_is_rejected(root_owned_dir: Path) -> None:
     (file := root_owned_dir / "deep" / "rules.toml").parent.mkdir()
     file.touch()
@@ -216,6 +218,7 @@ def test_file_in_directory_writable_by_others_is_rejected(root_owned_dir: Path) 
             require_safe_parents(file)
 
 
+@pytest.mark.slow
 def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path, tmp_path: Path) -> None:
     (file := root_owned_dir / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
@@ -229,18 +232,19 @@ def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path,
         require_safe_parents(file)
 
 
+@pytest.mark.slow
 def test_file_under_world_writable_mount_point_is_accepted_only_in_container(
     root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root_owned_dir.chmod(0o777)
     monkeypatch.setattr(Path, "is_mount", lambda directory: directory == root_owned_dir)
-    monkeypatch.delenv("ACP_CONTAINER", raising=False)
     with pytest.raises(KeyFileError):
         require_safe_parents(root_owned_dir / "rules.toml")
     monkeypatch.setenv("ACP_CONTAINER", "1")
     require_safe_parents(root_owned_dir / "rules.toml")
 
 
+@pytest.mark.slow
 def test_file_owned_by_another_user_is_rejected(root_owned_dir: Path) -> None:
     write_private(root_owned_dir / "key", b"data")
     assert read_private(root_owned_dir / "key") == b"data", "root could read it anyway"
@@ -282,3 +286,31 @@ def test_require_protected_with_writable_directory_on_the_way_raises_if_reachabl
     tmp_path.chmod(0o755)
     with pytest.raises(KeyFileError):
         require_protected(tmp_path, file)
+
+
+@pytest.mark.parametrize("name", [".", "rules.toml"])
+@pytest.mark.parametrize(
+    ("mode", "has_members", "attributes", "is_safe"),
+    [
+        (0o775, False, ["system.posix_acl_default"], True),
+        (0o775, True, [], False),
+        (0o775, False, ["system.posix_acl_access"], False),
+        (0o777, False, [], False),
+        (0o755, True, ["system.posix_acl_access"], True),
+    ],
+)
+def test_read_protected_applies_one_rule_to_writable_files_and_directories(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    mode: int,
+    has_members: bool,
+    attributes: list[str],
+    is_safe: bool,
+) -> None:
+    monkeypatch.setattr(files, "_has_other_members", lambda _gid: has_members)
+    monkeypatch.setattr(os, "listxattr", lambda _path: attributes)
+    (tmp_path / "rules.toml").touch()
+    (tmp_path / name).chmod(mode)
+    with nullcontext() if is_safe else pytest.raises(KeyFileError):
+        files.read_protected(tmp_path / "rules.toml", 1)

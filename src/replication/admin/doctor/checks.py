@@ -38,7 +38,7 @@ EXECUTOR_IDLE_LIMIT_MS: Final = 60_000
 STALLED_VOTE_MS: Final = 10_000
 """How long a vote may take to reach the audit log, or evidence to reach a voter.
 
-Both normally take milliseconds, and a view change adds about a second. `deploy/monitoring/alerts.yaml` uses the same
+Both normally take milliseconds, and a view change adds about a second. The chart's `files/alerts.yaml` uses the same
 limit.
 """
 

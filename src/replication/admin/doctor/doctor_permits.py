@@ -18,7 +18,7 @@ from replication.node.core.permit_evaluator import Problem
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PROBE_PASSED, PermitRequest, SignedVerdicts
 
 FULL_RATIO: Final = 0.8
-"""The use of a quota at which the doctor reports a warning. `deploy/monitoring/alerts.yaml` uses the same limit."""
+"""The use of a quota at which the doctor reports a warning. The chart's `files/alerts.yaml` uses the same limit."""
 
 UNCOMMITTED_WARNING_MS: Final = MAX_UNCOMMITTED_VERDICT_MS // 3
 """The age of an uncommitted verdict at which the doctor reports a warning. A correct node commits within a minute."""

@@ -35,11 +35,17 @@ def claim(directory: Path) -> Iterator[None]:
 
     Raises:
         CallerError: The directory is in use, or contains anything other than a development cluster.
-        OperatorError: Other users can access the development cluster.
+        OperatorError: The directory cannot be created, or other users can access the development cluster.
     """
     is_new = not directory.exists()
     if is_new:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            raise OperatorError(
+                f"{directory} cannot be created: {error.strerror}. Choose another directory with --dir, or set "
+                "XDG_STATE_HOME to a writable directory."
+            ) from error
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         _lock(descriptor, directory)

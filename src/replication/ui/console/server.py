@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from replication._util.addresses import split_address, unix_socket_path
+from replication._util.addresses import split_address
 from replication._util.http import serve_http
-from replication._util.listener import ListenError, listen_at
+from replication._util.listener import ListenError, listening
 from replication._util.systemd import notify_ready
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
@@ -56,22 +56,20 @@ class ConsoleAddress:
     proxy_certificate: Path | None = None
 
     def __post_init__(self) -> None:
-        if not self.certificate and (
-            self.proxy_certificate or (self.url.startswith("https:") and not self.socket_file)
-        ):
+        if not self.certificate and (self.proxy_certificate or (self.url.startswith("https:") and not self.is_unix)):
             raise CallerError(
                 "HTTPS requires --tls-cert and --tls-key. For a reverse proxy on this host, use --listen "
                 "unix:PATH instead."
             )
-        if self.proxy_header and not (self.socket_file or self.proxy_certificate):
+        if self.proxy_header and not (self.is_unix or self.proxy_certificate):
             raise CallerError(
                 "--proxy-header requires --proxy-cert or --listen unix:PATH. Otherwise any client could forge "
                 "the header."
             )
 
     @property
-    def socket_file(self) -> Path | None:
-        return Path(unix_socket_path(self.listen)) if self.listen.startswith("unix:") else None
+    def is_unix(self) -> bool:
+        return self.listen.startswith("unix:")
 
 
 def random_loopback_address(port: int = 0, *, is_forwardable: bool = False) -> ConsoleAddress:
@@ -185,8 +183,7 @@ async def _serve(
     sample_command: str = "",
 ) -> None:
     tls = _tls(address)
-    file = address.socket_file
-    with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as listener:
+    with listening(address.listen, "--port or --listen", 0o660) as listener:
         # Without retries, pages show immediately that the node is down or cannot commit a vote.
         async with AsyncClient(config, rounds=1) as client:
             cache = ConsoleCache(client, own_node)
@@ -195,23 +192,6 @@ async def _serve(
                 ready()
                 notify_ready()
                 await serve_http(SecurityMiddleware(application(console), address.url), listener, tls=tls)
-
-
-def _listen_at_file(file: Path) -> socket.socket:
-    """Listen on a Unix socket that only the current user and group can access."""
-    if file.is_socket():
-        with socket.socket(socket.AF_UNIX) as probe:
-            if probe.connect_ex(str(file)):  # A stale socket from an earlier run.
-                file.unlink()
-    listener = socket.socket(socket.AF_UNIX)
-    try:
-        listener.bind(str(file))
-        file.chmod(0o660)  # Clients cannot connect before listen().
-        listener.listen()
-    except OSError as error:
-        listener.close()
-        raise OperatorError(f"Cannot listen on {file}: {error}. Choose another address with --listen.") from error
-    return listener
 
 
 def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:

@@ -1,0 +1,142 @@
+"""The environment of every test, which inherits nothing from the user's shell.
+
+pytest loads this plugin before any `conftest.py`. It sets the umask and all variables, and creates a home directory
+and a temporary directory for the run. `PATH` has only the virtual environment and `STANDARD_PROGRAMS`. A test gets any
+other program from `program`, so a test that forgets to ask for one fails on every machine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+NOT_RUN: Final = "NOT RUN: "
+
+STANDARD_PROGRAMS: Final = """
+    awk basename bash cat chmod chown cp cut date dd dirname echo env false grep head id install ln ls make mkdir mkfifo
+    mktemp mv printf readlink realpath rm rmdir sed seq sh sleep sort stat tail tee test timeout touch tr true uname wc
+    """.split()  # noqa: SIM905
+"""The programs that the README requires: bash, make, awk, grep, sed and coreutils."""
+
+SUITE_SETTINGS: Final = re.compile(
+    r"CI|HYPOTHESIS_PROFILE|PAUSES|PICTURES|SIMULATION_(FROM|SEEDS)|FUZZ_(EXECUTIONS|FROM)|SOAK_(DIR|MINUTES)"
+    r"|(BROWSER|CLIENTS|ENGINES|TYPESCRIPT)_DIR|(OLDEST|NEWEST)_PYTHON|UV"
+    r"|LD_LIBRARY_PATH"  # Some builds of Python do not start without it.
+)
+"""The variables that configure the suites themselves."""
+
+DOWNLOAD_SETTINGS: Final = re.compile(
+    r"PATH|HOME|XDG_(CACHE|CONFIG)_HOME|DEBIAN_MIRROR|\w+_PROXY|(PIP|UV|NPM_CONFIG|CONDA|MAMBA|SSL_CERT)_\w+"
+    r"|\w+_CA_(BUNDLE|CERTS)",
+    re.IGNORECASE,
+)
+"""The variables with which package managers reach the user's mirrors."""
+
+_DIRECTORY_VARIABLE: Final = "TESTS_DIRECTORY"
+_DOWNLOAD_VARIABLE: Final = "TESTS_DOWNLOAD_SETTINGS"
+_OWN_DIRECTORY: Final = pytest.StashKey[Path]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> None:
+    """Replace the user's environment. A worker or a nested run keeps the environment that its parent gave it."""
+    if _DIRECTORY_VARIABLE in os.environ:
+        return
+    # The path of a Unix socket has at most 107 bytes, so the user's temporary directory is only the last resort.
+    parent = next((path for path in ("/tmp", "/var/tmp") if os.access(path, os.W_OK)), None)
+    os.umask(0o022)
+    directory = Path(tempfile.mkdtemp(prefix="acp-", dir=parent)).resolve()
+    directory.chmod(0o711)  # Some tests switch to another user.
+    early_config.stash[_OWN_DIRECTORY] = directory
+    for name in ("bin", "home", "tmp"):
+        (directory / name).mkdir()
+    args[:0] = [f"--basetemp={directory / 'pytest'}", *["--color=no"] * ("NO_COLOR" in os.environ)]
+
+    variables = {name: value for name, value in os.environ.items() if SUITE_SETTINGS.fullmatch(name)} | {
+        "HOME": str(directory / "home"),
+        "LANG": "C.UTF-8",
+        "PATH": f"{Path(sys.executable).parent}:{directory / 'bin'}",
+        "TMPDIR": str(directory / "tmp"),
+        "TZ": "UTC",
+        _DIRECTORY_VARIABLE: str(directory),
+        _DOWNLOAD_VARIABLE: json.dumps(download_settings()),
+    }
+    os.environ.clear()
+    os.environ.update(variables)
+    tempfile.tempdir = None
+    time.tzset()
+    for name in STANDARD_PROGRAMS:
+        find_program(name)
+    # A shell's background job ignores SIGINT. Child processes would inherit that, but they do not inherit a handler.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, lambda *_: None)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_unconfigure(config: pytest.Config) -> None:
+    """Delete the directory of the run, unless it has the files of a failed test."""
+    if directory := config.stash.get(_OWN_DIRECTORY, None):
+        reporter = config.pluginmanager.get_plugin("terminalreporter")
+        if reporter and {"failed", "error"} & reporter.stats.keys():
+            reporter.write_line(f"The files of this run remain in {directory}")
+        else:
+            subprocess.run(["sh", "-c", 'chmod -R u+rwX "$0"; rm -rf "$0"', directory], check=False)
+
+
+def download_settings() -> dict[str, str]:
+    """Return the user's own values of `DOWNLOAD_SETTINGS`."""
+    if saved := os.environ.get(_DOWNLOAD_VARIABLE):
+        return dict(json.loads(saved))
+    return {name: value for name, value in os.environ.items() if DOWNLOAD_SETTINGS.fullmatch(name)}
+
+
+@pytest.fixture(scope="session")
+def downloads() -> Iterator[None]:
+    """Give a suite that installs packages the user's programs, mirrors and proxy. Loopback bypasses the proxy."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in download_settings().items():
+            patch.setenv(name, value)
+        patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+        direct = f"localhost,127.0.0.1,::1,{os.environ.get('no_proxy') or os.environ.get('NO_PROXY', '')}"
+        for name in ("no_proxy", "NO_PROXY"):
+            patch.setenv(name, direct)
+        yield
+
+
+def find_program(name: str, *directories: Path) -> str | None:
+    """Return the path of a program in `directories` or on the user's `PATH`, or None if it is not installed.
+
+    The program also joins the tests' `PATH` for the rest of the run, so that scripts and the product can find it.
+    """
+    search = [*map(str, directories), download_settings().get("PATH", os.defpath), "/usr/sbin", "/sbin"]
+    if (found := shutil.which(name, path=os.pathsep.join(search))) is None:
+        return None
+    path = Path(found).absolute()
+    if directory := os.environ.get(_DIRECTORY_VARIABLE):
+        with suppress(FileExistsError):
+            Path(directory, "bin", path.name).symlink_to(path)
+    return str(path)
+
+
+def program(name: str, *directories: Path) -> str:
+    """Return the result of `find_program`, or end the test as NOT RUN if the program is not installed."""
+    return find_program(name, *directories) or pytest.skip(f"{NOT_RUN}{name} is not installed")
+
+
+def require_programs(*names: str) -> None:
+    """Put the programs that a script calls on `PATH`, or end the test as NOT RUN if one is not installed."""
+    for name in names:
+        program(name)
