@@ -20,6 +20,7 @@ def test_shell_is_replaced(tmp_path):
     assert [name for name, value in os.environ.items() if value == "inherited"] == []
     assert download_settings()["https_proxy"] == "inherited"
     assert "long" not in f"{tmp_path} {tempfile.gettempdir()} {os.environ['HOME']}"
+    assert subprocess.run(["sh", "-c", "kill -HUP $$"]).returncode == -1
     print("Directory:", os.environ["TESTS_DIRECTORY"])
 
 def test_installed_program_runs_only_after_the_request():
@@ -38,7 +39,8 @@ def test_pytest_in_an_unusual_shell_replaces_the_environment_and_cleans_up(tmp_p
     (tmp_path / "installed").symlink_to(sys.executable)
     shell = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(long), "TMPDIR": str(long)}
     shell |= dict.fromkeys(("ACP_DIR", "https_proxy", "GIT_DIR", "ANY_OTHER_NAME"), "inherited")
-    command = [sys.executable, "-m", "pytest", "-s", "-c", ROOT / "pyproject.toml", tmp_path / "test_probe.py"]
+    command: list[str | Path] = ["sh", "-c", 'trap "" HUP; exec "$@"', "sh"]
+    command += [sys.executable, "-m", "pytest", "-s", "-c", ROOT / "pyproject.toml", tmp_path / "test_probe.py"]
 
     output = subprocess.check_output(command, env=shell, stdin=subprocess.DEVNULL, umask=0o077, text=True)
 

@@ -20,6 +20,8 @@ from acp_harness.simulation.deployment.runs import PLANS, Plan, run_plan
 from replication.api.methods import CALLS
 from replication.schema.epochs import RepairClock
 
+pytestmark = pytest.mark.slow
+
 FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 

@@ -6,6 +6,10 @@ import os
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 SEEDS = 40
 PROGRAM = """
 from acp_harness.simulation.scenario import draw

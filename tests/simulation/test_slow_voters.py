@@ -15,6 +15,8 @@ from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.world import World
 from replication.ordering.messages import CommandOffer, Message, Proposed
 
+pytestmark = pytest.mark.slow
+
 MAX_VIEW_CHANGES = 2
 """The view changes allowed in a slow cluster. Two equally slow successors show that the coordinator is not the cause.
 """

@@ -9,6 +9,8 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.strategies import KINDS, Tactic, matching, run_strategy, strategies
 from acp_harness.simulation.world import run
 
+pytestmark = pytest.mark.slow
+
 STRIDE = 47
 """The sampling step, which is coprime to the size of each strategy dimension so that the sample varies in all of them.
 """

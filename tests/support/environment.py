@@ -80,9 +80,10 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
     time.tzset()
     for name in STANDARD_PROGRAMS:
         find_program(name)
-    # A shell's background job ignores SIGINT. Child processes would inherit that, but they do not inherit a handler.
-    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        signal.signal(signal.SIGINT, lambda *_: None)
+    # nohup and background jobs ignore these signals. Child processes would inherit that, but not a handler.
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
 
 
 @pytest.hookimpl(trylast=True)

@@ -23,6 +23,8 @@ from replication.client import AsyncClient, ClientConfig
 from replication.errors import RemoteError
 from replication.issuer.membership import _unless_archived
 
+pytestmark = pytest.mark.slow
+
 ONLINE = ("node-1", "node-2", "node-3")
 
 

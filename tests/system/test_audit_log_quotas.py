@@ -26,6 +26,8 @@ from replication.ledger.results import Reason
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 
+pytestmark = pytest.mark.slow
+
 AUDIT_LOG_MIB = 32
 VOLUME_MIB = 52
 CORRECT = ("node-1", "node-2", "node-3")

@@ -15,6 +15,8 @@ from replication.errors import PermitDeniedError, PermitPendingError, PermitUnav
 from replication.gate.gate import Gate
 from replication.verify.genesis_file import load_genesis
 
+pytestmark = pytest.mark.slow
+
 DAY_SECONDS = 86_400
 
 FALSE_CLOCK = """\
@@ -130,7 +132,6 @@ def test_repair_after_a_wrong_clock_at_boot_and_a_restart_restores_service(clust
     cluster.verify()
 
 
-@pytest.mark.slow
 def test_doctor_names_the_repair_if_only_the_sidecar_remembers_a_false_time(cluster: Cluster) -> None:
     up(cluster)
     gate = Gate.from_directory(cluster.directory)

@@ -14,7 +14,7 @@ from replication.node.setup.memory import WORKER_MIB
 from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS
 from replication.policy.settings import PolicyKind, PolicySettings
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 LEAST_MIB = 440
 POLICY = PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:require_transcript")
@@ -28,7 +28,6 @@ def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(tm
         assert [verdict.value for verdict in upload(cluster, "newcomer", 1)] == ["allow"]
 
 
-@pytest.mark.slow
 def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path) -> None:
     (file := tmp_path / "policy.toml").touch()
     with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.FILE, str(file))) as cluster:

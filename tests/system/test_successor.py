@@ -23,7 +23,7 @@ from replication.schema.permits import Permit
 from replication.verify.genesis_file import load_genesis
 from replication.verify.permits import verify_permit
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.slow]
 
 AGENTS = ("released-later", "in-newest-backup", "after-the-backups")
 
@@ -134,7 +134,6 @@ def test_successor_with_a_newer_list_follows_it_and_accepts_nothing_old(lost: Lo
         assert not [finding for finding in cluster.acp("doctor", "--json").json if finding["severity"] == "critical"]
 
 
-@pytest.mark.slow
 def test_issuer_shows_founders_the_digest_and_gives_a_later_voter_the_holds(lost: LostCluster, tmp_path: Path) -> None:
     recovery = lost.recover(tmp_path / "recovery")
     with issued_cluster(tmp_path / "new", 1, options=("--recovery", recovery["file"])) as cluster:

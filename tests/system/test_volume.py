@@ -20,7 +20,7 @@ from replication.cli.common.main import ExitCode
 from replication.storage.verdict_search import VerdictQuery, search
 from replication.storage.volume import MIB, headroom_bytes
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 NotRun = Callable[[str], NoReturn]
 
