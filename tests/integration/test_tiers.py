@@ -45,9 +45,12 @@ def selections(target: str, flags: str = "") -> list[Selection]:
 @pytest.fixture(scope="module")
 def commands() -> list[Selection]:
     """Return the pytest commands of all tiers."""
-    suites = re.findall(r'^ *(?:PYTEST_FLAGS="(.*)" )?suite ([a-z]+)', (ROOT / ".ci/run").read_text(), re.M)
-    suites += [("", target) for target in ("extended", "engines", "soak")]
-    return [selection for flags, target in suites for selection in selections(target, flags)]
+    suites = re.findall(r'^ *(?:PYTEST_FLAGS="(.*)" |\w+=\S+ )?suite ([a-z-]+)', (ROOT / ".ci/run").read_text(), re.M)
+    # These two targets start their tests through a second target, which a dry run does not reach.
+    inner = {"first-run": "test", "floors": "floor-tests"}
+    in_ci = [selection for flags, target in suites for selection in selections(inner.get(target, target), flags)]
+    later = [selection for target in ("extended", "floor-tests", "engines", "soak") for selection in selections(target)]
+    return [selection._replace(has_few_examples=True) for selection in in_ci] + later
 
 
 @pytest.mark.parametrize("hypothesis", [False, True])

@@ -186,6 +186,7 @@ def test_open_node_dir_with_key_accessible_to_other_users_raises(
 
 
 @pytest.mark.parametrize("name", [".", "tls", "config.toml", "genesis.json", "tls/ca.crt", "rules.toml"])
+@pytest.mark.usefixtures("shared_group")
 def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeDirectory, name: str) -> None:
     (node_dir.path / "rules.toml").write_text("", encoding="utf-8")
     write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.FILE, "rules.toml")))
