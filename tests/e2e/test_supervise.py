@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support import acp_processes
+from tests.support.environment import require_programs
 from tests.support.real_cluster import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -38,6 +39,7 @@ def test_supervisor_stops_all_agent_processes_after_terminate_decision(
     executor = acp_processes.start(*execute, log=tmp_path / "log")
     try:
         cluster.start_gate()
+        require_programs("setpriv", "setsid")
         program = ("setpriv", f"--reuid={USER}", "sh", "-c", "setsid sleep 600 & echo running; wait")
         supervisor = subprocess.Popen((*supervise, *program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         assert supervisor.stdout

@@ -28,9 +28,9 @@ class Selection(NamedTuple):
         return is_marked and any(map(file.is_relative_to, self.paths)) and not (hypothesis and self.has_few_examples)
 
 
-def selections(target: str, flags: str = "") -> list[Selection]:
+def selections(target: str, settings: str) -> list[Selection]:
     """Return the pytest commands of a target. A command that leaves out tests by name or by path does not count."""
-    command = ["make", "--dry-run", target, f"PYTEST_FLAGS={flags}", "OTHER_PYTHONS="]
+    command = ["make", "--dry-run", target, *shlex.split(settings), "OTHER_PYTHONS="]
     recipe = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     found = []
     for before, arguments in re.findall(r"^(.*) -m pytest (.*)$", recipe, re.M):
@@ -38,19 +38,18 @@ def selections(target: str, flags: str = "") -> list[Selection]:
         if not any(word.startswith(("-k", "--ignore", "--deselect")) for word in words):
             expressions = [words[index + 1] for index, word in enumerate(words) if word == "-m"]
             paths = [Path(word) for word in [word for word in words if word.startswith("tests")] or DEFAULT_PATHS]
-            found.append(Selection(paths, ["True", *expressions][-1], "HYPOTHESIS_PROFILE=quick" in before))
+            found.append(Selection(paths, ["True", *expressions][-1], "HYPOTHESIS_PROFILE=quick" in before + settings))
     return found
 
 
 @pytest.fixture(scope="module")
 def commands() -> list[Selection]:
     """Return the pytest commands of all tiers."""
-    suites = re.findall(r'^ *(?:PYTEST_FLAGS="(.*)" |\w+=\S+ )?suite ([a-z-]+)', (ROOT / ".ci/run").read_text(), re.M)
+    suites = re.findall(r"^ *((?:[A-Z_]+=.* )?)suite ([a-z-]+)", (ROOT / ".ci/run").read_text(), re.M)
+    suites += [("", target) for target in ("extended", "floors", "engines", "soak")]
     # These two targets start their tests through a second target, which a dry run does not reach.
     inner = {"first-run": "test", "floors": "floor-tests"}
-    in_ci = [selection for flags, target in suites for selection in selections(inner.get(target, target), flags)]
-    later = [selection for target in ("extended", "floor-tests", "engines", "soak") for selection in selections(target)]
-    return [selection._replace(has_few_examples=True) for selection in in_ci] + later
+    return [item for settings, target in suites for item in selections(inner.get(target, target), settings)]
 
 
 @pytest.mark.parametrize("hypothesis", [False, True])

@@ -427,6 +427,7 @@ def test_program_of_other_user_cannot_signal_supervisor_or_leave_cgroup(
 @using("cgroup")
 @pytest.mark.usefixtures("as_root")
 def test_supervise_with_cgroup_kills_fork_bomb(fleet: Fleet, start_supervised: Callable[..., Supervisor]) -> None:
+    require_programs("perl", "prlimit")
     bomb = '$SIG{TERM} = "IGNORE"; $| = 1; fork for 1..5; print "ready\\n"; while (1) { fork; sleep 1; fork and exit }'
     process = start_supervised("prlimit", "--nproc=200", "perl", "-e", bomb, options=("--user", "54322"))
     assert first_line(process) == "ready"
