@@ -150,9 +150,7 @@ def main() -> None:
         with unused_proxy() as proxy:
             output = user.run("source .venv/bin/activate; make test", **proxy)
         if not CLEAN_RESULT.search(output):
-            sys.exit(
-                "FAILED: `make test` must end without a warning or a NOT RUN. Mark a test that needs more as slow."
-            )
+            sys.exit("FAILED: `make test` must end without a warning or a NOT RUN. See the marker `external`.")
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ import logging
 import os
 import re
 import socket
+import sys
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -28,6 +29,9 @@ from agent_consensus.protocol import ADDRESS_VARIABLE, AGENT_HEADER, TOKEN_VARIA
 
 T = TypeVar("T")
 
+
+O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
+"""Linux's flag, which a Python that was built for an old C library lacks, such as conda's 3.11.0."""
 
 MAX_RESPONSE_BYTES: Final = 17 * 2**20
 
@@ -297,8 +301,8 @@ def _try_unix_socket(path: Path) -> socket.socket | None:
     """
     with ExitStack() as always, ExitStack() as on_failure:
         name = os.fspath(path)
-        if len(os.fsencode(name)) > MAX_SOCKET_PATH_BYTES and hasattr(os, "O_PATH"):
-            descriptor = os.open(path, os.O_PATH)
+        if len(os.fsencode(name)) > MAX_SOCKET_PATH_BYTES and sys.platform == "linux":
+            descriptor = os.open(path, O_PATH)
             always.callback(os.close, descriptor)
             name = f"/proc/self/fd/{descriptor}"
         if not hasattr(socket, "AF_UNIX"):

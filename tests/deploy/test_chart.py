@@ -31,7 +31,7 @@ from replication.node.setup.config import NodeConfig, PermitSettings, parse_conf
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.volume import MIB, Volume
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 Releases = dict[str, dict[str, Manifest]]
 

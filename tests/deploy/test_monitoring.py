@@ -326,7 +326,6 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         assert rule["labels"]["severity"] in ("warning", "critical")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alert", "fires", "series"),
     [
@@ -335,6 +334,7 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         *(pytest.param(*case, id=name) for name, case in MORE_CASES.items()),
     ],
 )
+@pytest.mark.external
 def test_alert_fires_only_on_unhealthy_time_series(alert: str, fires: bool, series: Series, tmp_path: Path) -> None:
     firing = f'max(ALERTS{{alertname="{alert}", alertstate="firing"}})'
     rule_file = tmp_path / "rule.yaml"  # Evaluating the other rules too would take most of the test's time.

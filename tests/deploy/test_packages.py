@@ -62,7 +62,7 @@ def publish(index: Path) -> str:
 
 @pytest.mark.parametrize("is_hash_correct", [True, False])
 @pytest.mark.parametrize("settings", ["index-url = file://{index}", "no-index = true\nfind-links = {index}/sample"])
-@pytest.mark.slow
+@pytest.mark.external
 def test_install_uses_the_mirror_of_pip_and_enforces_hashes(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

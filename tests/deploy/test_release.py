@@ -26,7 +26,7 @@ COMMIT = "git -c user.name=Test -c user.email=test@example.com commit --allow-em
         ("touch new.py", "v1.2.3", "new.py"),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.external
 def test_release_with_wrong_tag_or_uncommitted_file_fails(change: str, tag: str, problem: str, tmp_path: Path) -> None:
     require_programs("git")
     (tmp_path / "deploy").mkdir()

@@ -30,7 +30,7 @@ def rows_of(name: str) -> list[list[str]]:
     return [line.split() for line in (SYSTEMD / name).read_text(encoding="utf-8").splitlines() if line[:1].isalpha()]
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_units_pass_verification_and_security_analysis(tmp_path: Path) -> None:
     for source in SYSTEMD.glob("*.service"):
         (tmp_path / source.name).write_text(source.read_text(encoding="utf-8").replace("/opt/acp/bin/acp", "/bin/sh"))

@@ -93,6 +93,7 @@ def test_sidecar_without_listener_keeps_gate_updated_with_holds_and_epochs(
     assert "gates deny the agent, but its processes were not stopped" in shown
 
 
+@pytest.mark.external
 def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
     cluster: Cluster, stack: ExitStack, tmp_path: Path
 ) -> None:
@@ -133,6 +134,7 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
     ]
 
 
+@pytest.mark.external
 def test_unprivileged_agent_cannot_modify_mirrored_status_list(
     cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
 ) -> None:

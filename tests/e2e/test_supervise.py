@@ -14,7 +14,7 @@ from tests.support import acp_processes
 from tests.support.environment import require_programs
 from tests.support.real_cluster import WAIT_SECONDS, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.external]
 
 CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "supervised.py"
 ACP = (sys.executable, "-m", "replication.cli")

@@ -82,7 +82,7 @@ def plant(tree: Path, package: str, line: str) -> None:
 # ----------------------------------------------------------------------------------------- the tree
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_repository_top_level_contains_only_allowed_entries(files: list[Path]) -> None:
     top = {path.parts[0] for path in files}
     assert {name for name in top if not name.startswith(".")} <= ALLOWED_AT_TOP
@@ -139,7 +139,7 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_tracked_files_contain_no_package_index_host(files: list[Path], need: Callable[[str], None]) -> None:
     need("pip")
     hosts = [*public_index_domains(), *configured_index_hosts()]

@@ -22,9 +22,9 @@ class Selection(NamedTuple):
     expression: str
     has_few_examples: bool
 
-    def includes(self, file: Path, *, slow: bool, hypothesis: bool) -> bool:
+    def includes(self, file: Path, *, marker: str, hypothesis: bool) -> bool:
         """Return whether the command runs, in full, a test in `file` that has the given markers."""
-        is_marked = eval(self.expression, {"slow": slow, "hypothesis": hypothesis})
+        is_marked = eval(self.expression, {"slow": False, "external": False, marker: True, "hypothesis": hypothesis})
         return is_marked and any(map(file.is_relative_to, self.paths)) and not (hypothesis and self.has_few_examples)
 
 
@@ -53,12 +53,12 @@ def commands() -> list[Selection]:
 
 
 @pytest.mark.parametrize("hypothesis", [False, True])
-@pytest.mark.parametrize("slow", [False, True])
-def test_every_test_file_belongs_to_a_tier(commands: list[Selection], slow: bool, hypothesis: bool) -> None:
+@pytest.mark.parametrize("marker", ["none", "slow", "external"])
+def test_every_test_file_belongs_to_a_tier(commands: list[Selection], marker: str, hypothesis: bool) -> None:
     files = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("test_*.py")]
     unlisted = Path("tests/unlisted/test_example.py")
     assert [
         file
         for file in (*files, unlisted)
-        if not any(command.includes(file, slow=slow, hypothesis=hypothesis) for command in commands)
+        if not any(command.includes(file, marker=marker, hypothesis=hypothesis) for command in commands)
     ] == [unlisted]

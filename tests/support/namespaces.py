@@ -88,7 +88,7 @@ class Machine:
         # A file with a second link may also be a file of the real host.
         selection = ["-xdev", "-uid", "0", "(", "-type", "d", "-o", "-links", "1", ")"]
         change = ["-exec", "chown", "--no-dereference", f"{UID}:{GID}", "{}", "+"]
-        subprocess.run(["find", self.home, *selection, *change], stderr=subprocess.DEVNULL, check=False)
+        subprocess.run([_program("find"), self.home, *selection, *change], stderr=subprocess.DEVNULL, check=False)
 
     @contextmanager
     def start(

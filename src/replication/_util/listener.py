@@ -164,7 +164,7 @@ def _socket_address(path: Path) -> Iterator[str]:
     if len(bytes(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
         return
-    descriptor = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+    descriptor = os.open(path.parent, getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY)  # Some builds lack O_PATH.
     try:
         yield f"/proc/self/fd/{descriptor}/{path.name}"
     finally:

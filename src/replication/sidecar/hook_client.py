@@ -144,7 +144,7 @@ def _connect_unix(path: str) -> _socket.socket:
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         connection.connect(path)
         return connection
-    descriptor = os.open(path, os.O_PATH)
+    descriptor = os.open(path, getattr(os, "O_PATH", 0o10000000))  # Some builds of Python lack the constant.
     try:
         connection.connect(f"/proc/self/fd/{descriptor}")
     finally:

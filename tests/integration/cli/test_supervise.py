@@ -19,7 +19,7 @@ from tests.support.real_cluster import until
 
 from replication.sandbox.cgroup import Cgroup, CgroupUnavailableError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 STUBBORN = """
 import os, signal, sys, time

@@ -97,7 +97,7 @@ def test_journal_lists_undelivered_receipts_of_latest_attempts_only(path: Path) 
         assert journal.undelivered() == []
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_journal_after_power_cut_keeps_every_completed_change(tmp_path: Path, not_run: Any) -> None:
     """Cut the power after each file operation. Only the change in progress may be lost."""
     sqlite = library() or not_run("SQLite is linked statically into this Python, so its I/O cannot be recorded")

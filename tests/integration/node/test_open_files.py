@@ -24,10 +24,10 @@ REQUIRED_FILES = MAX_CONNECTIONS + RESERVED_FILES
 @pytest.mark.parametrize(
     ("soft", "hard", "limit", "after"),
     [
-        pytest.param(256, 4096, MAX_CONNECTIONS, REQUIRED_FILES, marks=pytest.mark.slow),
+        pytest.param(256, 4096, MAX_CONNECTIONS, REQUIRED_FILES, marks=pytest.mark.external),
         (256, 1024, 1024 - RESERVED_FILES, 1024),
         (64, 128, MIN_CONNECTIONS, 128),
-        pytest.param(4000, 4096, MAX_CONNECTIONS, 4000, marks=pytest.mark.slow),
+        pytest.param(4000, 4096, MAX_CONNECTIONS, 4000, marks=pytest.mark.external),
     ],
 )
 def test_node_derives_connection_limit_from_open_file_limit(

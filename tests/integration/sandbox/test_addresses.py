@@ -55,7 +55,7 @@ def test_is_public_kernel_cannot_be_asked_false(monkeypatch: pytest.MonkeyPatch)
     assert not is_public(parse_address("11.0.0.1"))
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_is_public_own_address_false(not_run: Callable[[str], NoReturn]) -> None:
     require_programs("ip", "unshare")
     network = """

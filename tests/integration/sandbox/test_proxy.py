@@ -225,7 +225,6 @@ def test_refusal_any_request_arrives(world: World, method: str, size: int) -> No
     assert (b"bad.test:80" in rest(program)) == (method != "HEAD")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -237,6 +236,7 @@ def test_refusal_any_request_arrives(world: World, method: str, size: int) -> No
     ],
     ids=["curl-http", "curl-https", "wget", "urllib", "pip"],
 )
+@pytest.mark.external
 def test_refusal_real_client_shows_host_and_reason(
     world: World, command: list[str], not_run: Callable[[str], NoReturn]
 ) -> None:

@@ -238,7 +238,7 @@ def test_forward_auth_request_on_main_listener_gets_no_200(host: Host) -> None:
     assert (reply.status, token[:20] in reply.text) == (404, False)
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_nginx_example_blocks_quarantined_agents(host: Host) -> None:
     front = free_address()
 

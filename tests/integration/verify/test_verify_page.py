@@ -45,7 +45,7 @@ from replication.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate
 from replication.verify.status_list import HEAD_FILE, read_head
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 PAGE = Path(__file__).parents[3] / "deploy" / "verify.html"
 Page = Callable[[LedgerBuilder, list[Any]], tuple[list[str], str]]

@@ -123,7 +123,7 @@ def test_erased_evidence_leaves_no_copy_in_database_pages(seed: int) -> None:
         assert marks_in_memory(store) == left
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_erasing_evidence_also_removes_leftover_fragments_of_uncommitted_blocks() -> None:
     store = LedgerBuilder().store
     rng = random.Random(1)

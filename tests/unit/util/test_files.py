@@ -196,7 +196,7 @@ def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Cal
     return directory
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_file_in_directory_writable_by_others_is_rejected(root_owned_dir: Path) -> None:
     (file := root_owned_dir / "deep" / "rules.toml").parent.mkdir()
     file.touch()
@@ -218,7 +218,7 @@ def test_file_in_directory_writable_by_others_is_rejected(root_owned_dir: Path) 
             require_safe_parents(file)
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path, tmp_path: Path) -> None:
     (file := root_owned_dir / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
@@ -232,7 +232,7 @@ def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path,
         require_safe_parents(file)
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_file_under_world_writable_mount_point_is_accepted_only_in_container(
     root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,7 +244,7 @@ def test_file_under_world_writable_mount_point_is_accepted_only_in_container(
     require_safe_parents(root_owned_dir / "rules.toml")
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_file_owned_by_another_user_is_rejected(root_owned_dir: Path) -> None:
     write_private(root_owned_dir / "key", b"data")
     assert read_private(root_owned_dir / "key") == b"data", "root could read it anyway"
