@@ -93,7 +93,7 @@ def link_prerequisites(directory: Path) -> None:
 
 def copy_project(target: Path) -> None:
     """Copy the tracked and new files as an unpacked ZIP file has them: without .git, links or executable bits."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    command = ["git", "-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(command, cwd=ROOT, text=True).split("\0"):
         if (file := ROOT / name).is_symlink() or file.is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)

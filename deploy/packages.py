@@ -123,14 +123,17 @@ class Uv:
                 options = ["-qq", "--disable-pip-version-check", "--no-user", "--no-compile", "--only-binary=:all:"]
                 subprocess.run(
                     [*self._pip, "install", *options, "--require-hashes", "-r", f"{target}/uv.txt", "--target", target],
-                    env={**os.environ, "PIP_REQUIRE_VIRTUALENV": "false"},
+                    env={**os.environ, "PIP_REQUIRE_VIRTUALENV": "false", "PIP_PREFIX": ""},
                     check=True,
                 )
                 Path(target, "bin/uv").replace(program)
         return program
 
     def _read_pip_settings(self) -> dict[str, str]:
-        listing = subprocess.run([*self._pip, "config", "list"], stdout=subprocess.PIPE, text=True, check=True).stdout
+        # With the setting `quiet`, pip would list nothing.
+        listing = subprocess.check_output(
+            [*self._pip, "config", "list"], env=os.environ | {"PIP_QUIET": "0"}, text=True
+        )
         return {
             name: ast.literal_eval(value)
             for section in ("global", "install", ":env:")  # A later section overrides an earlier one.
@@ -168,8 +171,11 @@ def create_unless_current(environment: Path, *, with_pip: bool = False) -> None:
     interpreter = os.path.realpath(sys.executable)
     identity = [str(ROOT), str(environment.absolute()), interpreter, repr(sys.version), digest(LOCK)]
     stamp = environment / ".created"
-    if read_stamp(stamp) == identity and os.path.realpath(environment / "bin/python") == interpreter:
+    is_intact = (environment / "pyvenv.cfg").exists() and os.path.realpath(environment / "bin/python") == interpreter
+    if is_intact and read_stamp(stamp) == identity:
         return
+    if environment.exists():
+        print(f"Replacing {environment}: it does not match this clone, interpreter or lock file.", file=sys.stderr)
     stamp.unlink(missing_ok=True)
     if environment.is_symlink():
         environment.unlink()
@@ -184,6 +190,8 @@ def set_up(uv_directory: Path, name: str, environment: Path, projects: list[str]
 
     Packages that the user has added stay, unless the environment must be created again.
     """
+    if unusable := re.search(r":|\$\w", str(ROOT)):
+        sys.exit(f"Python's installers fail in {ROOT}, because the path contains '{unusable[0]}'. Move the directory.")
     uv_directory.mkdir(parents=True, exist_ok=True)
     with (uv_directory / "set-up.lock").open("w") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX)  # Two targets can run at the same time.
@@ -209,7 +217,7 @@ def install(uv: Uv, name: str, environment: Path, projects: list[str], *, reinst
     uv.install(environment, *options, "--require-hashes", "-r", "-", stdin=locked(name))
     if projects:
         editable = [f"--editable={project}" for project in projects]
-        uv.install(environment, *options, "--offline", "--no-build-isolation", *editable)
+        uv.install(environment, *options, "--offline", "--no-require-hashes", "--no-build-isolation", *editable)
 
 
 def update_lock(uv: Uv, options: list[str]) -> None:

@@ -76,7 +76,7 @@ def test_install_uses_the_mirror_of_pip_and_enforces_hashes(
     digest = publish(tmp_path / "index") if is_hash_correct else publish(tmp_path / "index")[::-1]
     lock = f"{packages.locked('uv')}    # sets: uv\nsample==1.0 \\\n    --hash=sha256:{digest}\n    # sets: demo\n"
     (tmp_path / "lock").write_text(lock)
-    (tmp_path / "pip.conf").write_text("[install]\n" + settings.format(index=tmp_path / "index"))
+    (tmp_path / "pip.conf").write_text("[global]\nquiet = 1\n[install]\n" + settings.format(index=tmp_path / "index"))
     monkeypatch.setattr(packages, "LOCK", tmp_path / "lock")
     monkeypatch.setenv("PIP_CONFIG_FILE", str(tmp_path / "pip.conf"))
     monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
@@ -120,6 +120,7 @@ def installations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[bool]
         ("echo >requirements.lock", [False], False),
         ("ln -sf /missing .venv/bin/python", [False], False),
         ("mv .venv moved; ln -s moved .venv; echo >requirements.lock", [False], False),
+        ("rm .venv/pyvenv.cfg", [False], False),
         ("rm .venv/.created", [False], False),
     ],
 )

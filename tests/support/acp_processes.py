@@ -37,7 +37,7 @@ def _fork_server() -> socket.socket:
         server = subprocess.Popen(
             [sys.executable, "-m", __name__, str(theirs.fileno()), " " * MAX_COMMAND_LINE],
             pass_fds=[theirs.fileno()],
-            env={**os.environ, "GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"},  # Same settings as `acp`.
+            env={**os.environ, "GRPC_ENABLE_FORK_SUPPORT": "0"},  # Same setting as `acp`.
         )
 
     def close() -> None:

@@ -2,7 +2,8 @@
 
 pytest loads this plugin before any `conftest.py`. It sets the umask and all variables, and creates a home directory
 and a temporary directory for the run. `PATH` has only the virtual environment and `STANDARD_PROGRAMS`. A test gets any
-other program from `program`, so a test that forgets to ask for one fails on every machine.
+other program from `program`, so a test that forgets to ask for one fails even where the program is installed. In the
+later tiers, an earlier test's request can hide that omission. `make test` requests no program.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
     args[:0] = [f"--basetemp={directory / 'pytest'}", *["--color=no"] * ("NO_COLOR" in os.environ)]
 
     variables = {name: value for name, value in os.environ.items() if SUITE_SETTINGS.fullmatch(name)} | {
+        "GRPC_VERBOSITY": "NONE",  # As in `acp`. Otherwise gRPC reports each server that a test stops.
         "HOME": str(directory / "home"),
         "LANG": "C.UTF-8",
         "PATH": f"{Path(sys.executable).parent}:{directory / 'bin'}",

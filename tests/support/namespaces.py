@@ -28,6 +28,8 @@ from typing import Any
 
 from tests.support.environment import find_program
 
+from replication._util.linux import O_PATH
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
 WAIT_SECONDS = 120.0
@@ -222,7 +224,7 @@ def _bind(source: Path, target: Path) -> None:
 def _reveal(directories: Iterable[Path]) -> None:
     """Cover each closed parent of the directories with an open directory that contains only them."""
     paths = {path for directory in directories if directory.is_dir() for path in (directory, directory.resolve())}
-    descriptors = {path: os.open(path, os.O_PATH) for path in sorted(paths)}
+    descriptors = {path: os.open(path, O_PATH) for path in sorted(paths)}
     for path, descriptor in descriptors.items():
         for parent in reversed(path.parents):
             if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:

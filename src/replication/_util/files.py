@@ -311,11 +311,18 @@ def _mount_hint(path: Path, mode: str) -> str:
 
 
 def _is_own_group(gid: int) -> bool:
-    """Return whether `gid` is this process's Unix group and has no other user as a member.
+    """Return whether `gid` is the private group of this process's user, to which many systems give write access.
 
-    Many systems give each user such a group, with write access.
+    A directory service such as LDAP may list no members of a shared group, so the group must also have the user's name.
+    A container has no such service, and its user may have no name.
     """
-    return gid == os.getegid() and not _has_other_members(gid)
+    if gid != os.getegid() or _has_other_members(gid):
+        return False
+    try:
+        group, name = grp.getgrgid(gid), pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        return _is_container()
+    return group.gr_name == name and set(group.gr_mem) <= {name}
 
 
 def _has_other_members(gid: int) -> bool:

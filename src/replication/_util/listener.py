@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from replication._util.addresses import UNIX, split_address, unix_socket_path
+from replication._util.linux import O_PATH
 from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError
 
@@ -164,7 +165,7 @@ def _socket_address(path: Path) -> Iterator[str]:
     if len(bytes(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
         return
-    descriptor = os.open(path.parent, getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY)  # Some builds lack O_PATH.
+    descriptor = os.open(path.parent, O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{descriptor}/{path.name}"
     finally:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.escape import printable
+from replication._util.linux import O_PATH, memory_file
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError, ReplicationError
 from replication.sandbox.environment import HOME
@@ -163,14 +164,12 @@ class _Descriptors(ExitStack):
         self.numbers: list[int] = []
 
     def of_data(self, data: bytes) -> str:
-        number = self._keep(os.memfd_create("acp"))
-        os.pwrite(number, data, 0)
-        return str(number)
+        return str(self._keep(memory_file(data)))
 
     def of_path(self, path: Path) -> str:
         """Open a resolved path. A program in another sandbox could replace it with a link at any time."""
         try:
-            number = self._keep(os.open(path, os.O_PATH))
+            number = self._keep(os.open(path, O_PATH))
         except OSError as error:
             raise SandboxUnavailableError(f"{shown(path)} cannot be opened: {error.strerror}. Check it.") from error
         if Path(f"/proc/self/fd/{number}").readlink() != path:

@@ -63,7 +63,7 @@ def _network_failures() -> Iterator[str]:
             continue
         yield f"there is a route to {address}"
     try:
-        socket.socket(socket.AF_VSOCK).close()
+        socket.socket(getattr(socket, "AF_VSOCK", 40)).close()  # Some builds of Python lack the constant.
     except OSError:
         return
     yield "sockets to the hypervisor are available"

@@ -24,6 +24,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import NoReturn
 
+from replication._util.linux import memory_file
 from replication.sandbox import init, self_test
 from replication.sandbox.broker import Broker
 from replication.sandbox.bubblewrap import SandboxUnavailableError
@@ -109,7 +110,7 @@ class SandboxTree(ProcessTree):
             os._exit(code)
 
     def _start_bubblewrap(self, sandbox: Sandbox, command: Sequence[str], control: int) -> None:
-        script = _memory_file(inspect.getsource(init))
+        script = memory_file(inspect.getsource(init).encode())
         settings = {
             "control": control,
             "command": list(command),
@@ -126,7 +127,7 @@ class SandboxTree(ProcessTree):
             blocked=FORWARDED,
             env={},
             cwd="/",
-            stdin=_memory_file(json.dumps(settings)),
+            stdin=memory_file(json.dumps(settings).encode()),
             stdout=2,
             pass_fds=(*sandbox.descriptors, script, control),
         )
@@ -173,9 +174,3 @@ class SandboxTree(ProcessTree):
     def _forward(self, number: int, *, to_group: bool) -> None:
         if number == signal.SIGKILL:  # The init delivers the other signals.
             super()._forward(number, to_group=to_group)
-
-
-def _memory_file(text: str) -> int:
-    descriptor = os.memfd_create("acp")
-    os.pwrite(descriptor, text.encode(), 0)
-    return descriptor

@@ -177,7 +177,9 @@ def _rest_of(kind: str, prefix: re.Match[str]) -> re.Match[str] | None:
 def _is_key(label: str, body: str) -> bool:
     """Return whether a PEM body has the structure of a key. Checking its numbers would not take linear time."""
     try:
-        data = b64decode(re.sub(r"\s|\\+[nrt]", "", body), validate=True)
+        # Versions of Python disagree about wrong padding, which must not hide a key.
+        digits = re.sub(r"[\s=]|\\+[nrt]", "", body)
+        data = b64decode(digits + "=" * (-len(digits) % 4), validate=True)
         if label.startswith("OPENSSH"):
             return data.startswith(b"openssh-key-v1\0")
         if label.startswith("PGP"):

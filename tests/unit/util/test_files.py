@@ -7,6 +7,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NoReturn
 
 import pytest
@@ -185,6 +186,14 @@ def test_public_file_helpers_respect_umask_and_raise_requested_error_class(tmp_p
         write_file(tmp_path / "none" / "file", b"", KeyFileError)
 
 
+def pose_as_ana(monkeypatch: pytest.MonkeyPatch, group: str = "", *members: str) -> None:
+    """Name this user and its group, in a directory service that cannot list its users."""
+    groups = {os.getegid(): SimpleNamespace(gr_name=group, gr_mem=members)} if group else {}
+    monkeypatch.setattr("grp.getgrgid", groups.__getitem__)
+    monkeypatch.setattr("pwd.getpwuid", lambda _uid: SimpleNamespace(pw_name="ana"))
+    monkeypatch.setattr("pwd.getpwall", list)
+
+
 @pytest.fixture
 def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]) -> Path:
     """Return a directory that root owns, while this process poses as another user with a private group."""
@@ -192,6 +201,7 @@ def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Cal
         not_run("only root can change file ownership")
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
     monkeypatch.setattr(os, "getegid", lambda: 4711)
+    pose_as_ana(monkeypatch, "ana")
     (directory := tmp_path / "shared").mkdir()
     return directory
 
@@ -290,13 +300,16 @@ def test_require_protected_with_writable_directory_on_the_way_raises_if_reachabl
 
 @pytest.mark.parametrize("name", [".", "rules.toml"])
 @pytest.mark.parametrize(
-    ("mode", "has_members", "attributes", "is_safe"),
+    ("mode", "group", "attributes", "is_safe"),
     [
-        (0o775, False, ["system.posix_acl_default"], True),
-        (0o775, True, [], False),
-        (0o775, False, ["system.posix_acl_access"], False),
-        (0o777, False, [], False),
-        (0o755, True, ["system.posix_acl_access"], True),
+        (0o775, "ana", ["system.posix_acl_default"], True),
+        (0o775, "ana ana", [], True),
+        (0o775, "ana ben", [], False),
+        (0o775, "staff", [], False),
+        (0o775, "", [], False),
+        (0o775, "ana", ["system.posix_acl_access"], False),
+        (0o777, "ana", [], False),
+        (0o755, "staff ben", ["system.posix_acl_access"], True),
     ],
 )
 def test_read_protected_applies_one_rule_to_writable_files_and_directories(
@@ -304,11 +317,11 @@ def test_read_protected_applies_one_rule_to_writable_files_and_directories(
     monkeypatch: pytest.MonkeyPatch,
     name: str,
     mode: int,
-    has_members: bool,
+    group: str,
     attributes: list[str],
     is_safe: bool,
 ) -> None:
-    monkeypatch.setattr(files, "_has_other_members", lambda _gid: has_members)
+    pose_as_ana(monkeypatch, *group.split())
     monkeypatch.setattr(os, "listxattr", lambda _path: attributes)
     (tmp_path / "rules.toml").touch()
     (tmp_path / name).chmod(mode)

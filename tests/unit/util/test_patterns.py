@@ -6,7 +6,9 @@ import ast
 import re
 import tracemalloc
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -15,6 +17,7 @@ from hypothesis import strategies as st
 from replication._util.patterns import atomic_repeat
 
 ROOT = Path(__file__).parents[3]
+PARSER = import_module("re._parser")
 
 POSSESSIVE = r"(?:[*+?]|\{[\d,()]*\})\+"
 TOKEN = re.compile(
@@ -59,6 +62,33 @@ def test_source_has_no_possessive_group() -> None:
         if file != Path(__file__) and (groups := possessive_groups(file.read_text(encoding="utf-8")))
     }
     assert found == {}, "Python matches these wrongly before 3.11.5. Use `atomic_repeat`, or an atomic group."
+
+
+def repeats_group_possessively(node: Any) -> bool:
+    """Return whether a parsed pattern has a possessive repetition of more than one character."""
+    if not isinstance(node, list | tuple | PARSER.SubPattern):
+        return False
+    if len(node) == 2 and node[0] is PARSER.POSSESSIVE_REPEAT:
+        operators = [operator for operator, _ in node[1][2]]
+        return operators not in ([PARSER.LITERAL], [PARSER.NOT_LITERAL], [PARSER.IN], [PARSER.ANY])
+    return any(map(repeats_group_possessively, node))
+
+
+def test_compiled_patterns_have_no_possessive_group() -> None:
+    """This covers the patterns that a module assembles in any way, which no search of the source can."""
+    patterns = []
+    for file in (ROOT / "src").rglob("*.py"):
+        if "build" not in file.relative_to(ROOT).parts and b"re.compile(" in file.read_bytes():
+            name = ".".join(file.relative_to(ROOT / "src").with_suffix("").parts)
+            for value in vars(import_module(name)).values():
+                items = value.values() if isinstance(value, dict) else value if isinstance(value, tuple) else [value]
+                patterns += [item for item in items if isinstance(item, re.Pattern)]
+    assert len(patterns) > 100
+    planted = re.compile("(?x) a | (?=(?:ab) # comment\n *+)")
+    found = [
+        item for item in (*patterns, planted) if repeats_group_possessively(PARSER.parse(item.pattern, item.flags))
+    ]
+    assert found == [planted]
 
 
 @pytest.mark.parametrize(

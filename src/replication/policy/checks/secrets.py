@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
 from replication.schema.secrets import find_secrets, hides_address, mask_text, mask_value, texts_of
@@ -52,8 +53,9 @@ _PLAIN_URL: Final = re.compile(r"https://(?:[\w:-]++@)?([a-z0-9.-]++)(?::443)?(?
 _ADDRESS: Final = re.compile(r"://|\w@\w|\A\s*+(?://|[\w-]++[.:][\w.:-]++(?:[/?#]|\s*+\Z))")
 _URL_OR_EMAIL: Final = re.compile(r"[\w.+-]++(?:://|@)\S++")
 _WORD: Final = r"""(?:'[^']*+'|"[^"$`\\]*+"|[\w:/.?=%@-]++)"""
+_SPACES: Final = r"(?:[ ]|\\\n)" + atomic_repeat(r"[ ]|\\\n")
 _CURL_PART: Final = re.compile(
-    rf"""(?>(?:\ |\\\n)+) (?: -[sSfiIL]++ | --(?:silent|fail|location)
+    rf"""{_SPACES} (?: -[sSfiIL]++ | --(?:silent|fail|location)
                          | (?:-[HXu]|--header|--request|--user) \ ++ {_WORD}
                          | (?:-d|--data|--json) \ ++ (?P<body>{_WORD})
                          | (?P<url>{_WORD}) ) (?=\ |\Z)""",

@@ -45,7 +45,8 @@ _WORD: Final = re.compile(rf"([{UNSPACED}]|{URL_PATTERN}|\.{{0,2}}{_LETTERS}{_JO
 
 _BOUNDARY: Final = "\x00"
 _BOLD: Final = re.compile(r"(?<!\S)\*\*([^*\n]++)\*\*")
-_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{0,2}(?>(?:,[0-9]{3})+))(?:\.[0-9]++)?(?:e[+-][0-9]++)?")
+_THOUSANDS: Final = atomic_repeat(",[0-9]{3}")
+_NUMBER: Final = re.compile(rf"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{{0,2}}{_THOUSANDS})(?:\.[0-9]++)?(?:e[+-][0-9]++)?")
 _SEPARATOR: Final = re.compile(r"([^\w.+*-])", re.ASCII)
 _RECENT_TEXT_BYTES: Final = 16 * 1024
 _DIGEST_BYTES: Final = 12

@@ -17,6 +17,7 @@ from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.schema.secrets import find_secrets
 
 API = "https://api.github.com/user"
 HEADERS = {"Authorization": f"Bearer {TOKEN}", "Accept": "application/vnd.github+json"}
@@ -166,3 +167,8 @@ def test_check_secrets_counts_against_budget() -> None:
     budget.charge(steps=MAX_STEPS - 10)
     with pytest.raises(TooComplexError):
         list(check_secrets({"text": "jfrog" * 100}, [], [], budget))
+
+
+@pytest.mark.parametrize("padding", ["=", "=="])
+def test_find_secrets_with_excess_padding_finds_the_key(padding: str) -> None:
+    assert len(list(find_secrets(KEY.replace("\n-----END", f"{padding}\n-----END")))) == 1
