@@ -121,9 +121,10 @@ class Uv:
             with tempfile.TemporaryDirectory(dir=self._directory) as target:
                 Path(target, "uv.txt").write_text(requirement, encoding="utf-8")
                 options = ["-qq", "--disable-pip-version-check", "--no-user", "--no-compile", "--only-binary=:all:"]
+                options.append("--prefix=")  # The user's prefix would conflict with the target.
                 subprocess.run(
                     [*self._pip, "install", *options, "--require-hashes", "-r", f"{target}/uv.txt", "--target", target],
-                    env={**os.environ, "PIP_REQUIRE_VIRTUALENV": "false", "PIP_PREFIX": ""},
+                    env={**os.environ, "PIP_REQUIRE_VIRTUALENV": "false"},
                     check=True,
                 )
                 Path(target, "bin/uv").replace(program)

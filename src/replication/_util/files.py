@@ -318,10 +318,12 @@ def _is_own_group(gid: int) -> bool:
     """
     if gid != os.getegid() or _has_other_members(gid):
         return False
+    if _is_container():
+        return True
     try:
         group, name = grp.getgrgid(gid), pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
-        return _is_container()
+        return False
     return group.gr_name == name and set(group.gr_mem) <= {name}
 
 
