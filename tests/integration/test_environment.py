@@ -23,7 +23,8 @@ def test_shell_is_replaced(tmp_path):
     assert subprocess.run(["sh", "-c", "kill -HUP $$"]).returncode == -1
     print("Directory:", os.environ["TESTS_DIRECTORY"])
 
-def test_installed_program_runs_only_after_the_request():
+@pytest.mark.parametrize("repetition", [1, 2])
+def test_installed_program_runs_only_after_the_request(repetition):
     with pytest.raises(FileNotFoundError):
         subprocess.run(["installed"])
     assert subprocess.run([program("installed")]).returncode == subprocess.run(["installed"]).returncode == 0
@@ -44,7 +45,7 @@ def test_pytest_in_an_unusual_shell_replaces_the_environment_and_cleans_up(tmp_p
 
     output = subprocess.check_output(command, env=shell, stdin=subprocess.DEVNULL, umask=0o077, text=True)
 
-    assert "2 passed, 1 skipped" in output
+    assert "3 passed, 1 skipped" in output
     assert "NOT RUN: missing is not installed" in output
     [directory] = re.findall(r"Directory: (.*)", output)
     assert not Path(directory).exists()

@@ -2,8 +2,7 @@
 
 pytest loads this plugin before any `conftest.py`. It sets the umask and all variables, and creates a home directory
 and a temporary directory for the run. `PATH` has only the virtual environment and `STANDARD_PROGRAMS`. A test gets any
-other program from `program`, so a test that forgets to ask for one fails even where the program is installed. In the
-later tiers, an earlier test's request can hide that omission. `make test` requests no program.
+other program from `program`, so a test that forgets to ask for one fails even where the program is installed.
 """
 
 from __future__ import annotations
@@ -49,14 +48,29 @@ DOWNLOAD_SETTINGS: Final = re.compile(
 
 _DIRECTORY_VARIABLE: Final = "TESTS_DIRECTORY"
 _DOWNLOAD_VARIABLE: Final = "TESTS_DOWNLOAD_SETTINGS"
+_PROGRAMS_VARIABLE: Final = "TESTS_PROGRAMS"
 _OWN_DIRECTORY: Final = pytest.StashKey[Path]()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> None:
-    """Replace the user's environment. A worker or a nested run keeps the environment that its parent gave it."""
-    if _DIRECTORY_VARIABLE in os.environ:
-        return
+    """Set up the environment. A worker or a nested run keeps that of its parent, but requests its own programs."""
+    if _DIRECTORY_VARIABLE not in os.environ:
+        _replace_environment(early_config, args)
+    requested = Path(tempfile.mkdtemp(prefix="bin-", dir=os.environ[_DIRECTORY_VARIABLE]))
+    requested.chmod(0o755)
+    os.environ[_PROGRAMS_VARIABLE] = str(requested)
+    os.environ["PATH"] += f":{requested}"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Take the programs of the previous test off `PATH`, so that they cannot hide a missing request."""
+    for link in Path(os.environ[_PROGRAMS_VARIABLE]).iterdir():
+        link.unlink()
+
+
+def _replace_environment(early_config: pytest.Config, args: list[str]) -> None:
     # The path of a Unix socket has at most 107 bytes, so the user's temporary directory is only the last resort.
     parent = next((path for path in ("/tmp", "/var/tmp") if os.access(path, os.W_OK)), None)
     os.umask(0o022)
@@ -75,6 +89,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
         "TMPDIR": str(directory / "tmp"),
         "TZ": "UTC",
         _DIRECTORY_VARIABLE: str(directory),
+        _PROGRAMS_VARIABLE: str(directory / "bin"),
         _DOWNLOAD_VARIABLE: json.dumps(download_settings()),
     }
     os.environ.clear()
@@ -123,15 +138,15 @@ def downloads() -> Iterator[None]:
 def find_program(name: str, *directories: Path) -> str | None:
     """Return the path of a program in `directories` or on the user's `PATH`, or None if it is not installed.
 
-    The program also joins the tests' `PATH` for the rest of the run, so that scripts and the product can find it.
+    The program also joins the tests' `PATH` until the current test ends, so that scripts and the product can find it.
     """
     search = [*map(str, directories), download_settings().get("PATH", os.defpath), "/usr/sbin", "/sbin"]
     if (found := shutil.which(name, path=os.pathsep.join(search))) is None:
         return None
     path = Path(found).absolute()
-    if directory := os.environ.get(_DIRECTORY_VARIABLE):
+    if directory := os.environ.get(_PROGRAMS_VARIABLE):
         with suppress(FileExistsError):
-            Path(directory, "bin", path.name).symlink_to(path)
+            Path(directory, path.name).symlink_to(path)
     return str(path)
 
 

@@ -9,7 +9,6 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 import pytest
-from tests.support.environment import require_programs
 from tests.support.pending_calls import new_agent
 from tests.support.permits import RunningSidecar, running_sidecar
 from tests.support.real_cluster import Cluster
@@ -21,7 +20,6 @@ TOOLS = Path(os.environ.get("TYPESCRIPT_DIR") or Path(__file__).parents[2] / ".v
 
 @pytest.fixture(scope="session")
 def project(tmp_path_factory: pytest.TempPathFactory, not_run: Callable[[str], NoReturn]) -> Path:
-    require_programs("node", "npm")
     if not (TOOLS / "node_modules").is_dir():
         not_run("the packages of the TypeScript client are not installed. Run make typescript")
     return create_project(tmp_path_factory.mktemp("typescript"), TOOLS / "node_modules")

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tests.support.environment import require_programs
 from tests.support.real_cluster import until
 
 import replication
@@ -26,6 +27,7 @@ SECONDS = 120
 
 def run(*command: str | Path, cwd: Path) -> str:
     """Run a command that must succeed, and return its output."""
+    require_programs("node", "npm")
     result = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
@@ -81,6 +83,7 @@ class Node(NamedTuple):
         file = self.project / f"{secrets.token_hex(4)}.json"
         file.write_text(json.dumps(request))
         log = file.with_suffix(".log")
+        require_programs("node")
         command: list[str | Path] = ["node", self.project / program, file]
         settings = {**os.environ, "ACP_SIDECAR": self.address, "ACP_SIDECAR_TOKEN": None, **variables}
         environment = {name: value for name, value in settings.items() if value is not None}

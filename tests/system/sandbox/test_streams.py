@@ -8,6 +8,7 @@ import signal
 import subprocess
 
 import pytest
+from tests.support import environment
 from tests.support.dev_cluster import until
 from tests.support.namespaces import WAIT_SECONDS
 from tests.support.sandbox import Project
@@ -87,7 +88,9 @@ def test_signals_to_launcher_reach_program(project: Project) -> None:
 
 
 def process_tree(pid: int) -> list[int]:
-    children = subprocess.run(["ps", "-o", "pid=", "--ppid", str(pid)], capture_output=True, check=False).stdout
+    children = subprocess.run(
+        [environment.program("ps"), "-o", "pid=", "--ppid", str(pid)], capture_output=True, check=False
+    ).stdout
     return [pid, *(descendant for child in children.split() for descendant in process_tree(int(child)))]
 
 
