@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, extra_volume, pods, render
+from tests.support.environment import program
 
 from replication.admin.local.node_policy import require_loadable
 from replication.node.setup.config import read_settings
@@ -127,6 +128,6 @@ def test_chart_with_external_publisher_admits_the_listed_readers() -> None:
 
 
 def test_chart_passes_helm_lint() -> None:
-    command = ["helm", "lint", "--strict", "--set=mode=trial", str(CHART)]
+    command = [program("helm"), "lint", "--strict", "--set=mode=trial", str(CHART)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stdout

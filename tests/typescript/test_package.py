@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from tests.support.dev_cluster import DevCluster, dev_cluster
+from tests.support.environment import require_programs
 from tests.support.guides import Guide
 from tests.typescript.project import PACKAGE, Node, call, run
 
@@ -53,6 +54,7 @@ def dev(project: Path) -> Iterator[DevCluster]:
 
 @pytest.mark.cluster
 def test_example_of_guide_prints_documented_output(dev: DevCluster) -> None:
+    require_programs("node", "npm")
     guide = Guide("integrations/typescript.md", replace={"../my-agent": "."})
     assert guide.dev_options == []
     guide.follow(dev, "reject")
