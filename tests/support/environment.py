@@ -1,8 +1,11 @@
-"""The environment of every test, which inherits nothing from the user's shell.
+"""The environment of every test, which inherits only `SUITE_SETTINGS` from the user's shell.
 
 pytest loads this plugin before any `conftest.py`. It sets the umask and all variables, and creates a home directory
 and a temporary directory for the run. `PATH` has only the virtual environment and `STANDARD_PROGRAMS`. A test gets any
 other program from `program`, so a test that forgets to ask for one fails even where the program is installed.
+
+The exceptions are `tests/clients` and `tests/engines`, which get the user's `PATH` from the fixture `downloads`, and
+the commands on the private machine of `tests/support/namespaces.py`, which get the system's programs.
 """
 
 from __future__ import annotations
