@@ -12,19 +12,25 @@ from tests.docs.pages import DOCS, ROOT, code_spans
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("include", "program", "error"),
+    ("has_init", "program", "error"),
     [
-        ("proto", "from replication.v1 import api_pb2_grpc", "cannot import name 'api_pb2_grpc'"),
-        ("proto/replication/v1", "import api_pb2_grpc; from replication import Client", "duplicate symbol"),
-        ("proto/replication/v1", "import api_pb2_grpc; from agent_consensus import PermitClient", ""),
+        (False, "from replication.v1 import voting_pb2_grpc", "cannot import name 'voting_pb2_grpc'"),
+        (
+            True,
+            "from replication.v1 import voting_pb2_grpc; from replication import Client",
+            "cannot import name 'Client'",
+        ),
+        (True, "from replication.v1 import voting_pb2_grpc; from agent_consensus import PermitClient", ""),
     ],
 )
 def test_generated_client_beside_the_product_clashes_only_as_documented(
-    include: str, program: str, error: str, tmp_path: Path
+    has_init: bool, program: str, error: str, tmp_path: Path
 ) -> None:
-    options = [f"-I{ROOT / include}", "--python_out=.", "--grpc_python_out=."]
-    source = str(ROOT / "proto/replication/v1/api.proto")
-    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, source], cwd=tmp_path, check=True)
+    options = [f"-I{ROOT / 'proto'}", "--python_out=.", "--grpc_python_out=."]
+    sources = sorted(ROOT.glob("proto/replication/v1/*.proto"))
+    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *sources], cwd=tmp_path, check=True)
+    if has_init:
+        (tmp_path / "replication/__init__.py").touch()
     result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == bool(error), result.stderr
     if error:

@@ -7,7 +7,7 @@ from tests.docs.pages import ROOT
 from tests.docs.surface import BASELINE, count_statements, measure
 
 from replication.cli.common.main import COMMANDS
-from replication.v1 import api_pb2
+from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2
 
 
 @pytest.mark.slow
@@ -16,7 +16,9 @@ def test_surface_counts_in_references_match_the_code() -> None:
     assert figures.keys() == BASELINE.keys()
     assert all(figures.values())
     assert figures["Commands"] == sum(bool(function) for rows in COMMANDS.values() for function, _ in rows.values())
-    assert figures["RPCs"] == sum(len(service.methods) for service in api_pb2.DESCRIPTOR.services_by_name.values())
+    modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
+    services = [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
+    assert figures["RPCs"] == sum(len(service.methods) for service in services)
 
 
 def test_statement_count_ignores_imports_docstrings_and_formatting() -> None:

@@ -20,7 +20,7 @@ from tests.support.real_cluster import Cluster, error_details
 from replication.admin.enrollment.pins import pin
 from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role
-from replication.v1 import api_pb2, peer_pb2  # noqa: F401  # they register their calls
+from replication.v1 import audit_pb2, cluster_pb2, peer_pb2, permit_pb2, voting_pb2  # noqa: F401  # they register their calls
 
 pytestmark = pytest.mark.cluster
 

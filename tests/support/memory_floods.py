@@ -27,7 +27,7 @@ from replication.crypto.roles import Role
 from replication.node.setup.config import read_config, write_config
 from replication.policy.settings import PolicySettings
 from replication.schema.permits import PermitVerdict, SignedVerdicts
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 ENTRY_BYTES = 64 * 1024
 

@@ -16,7 +16,7 @@ from replication._util.codec import decode, encode
 from replication.api import methods
 from replication.client import ClientConfig
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 
 class Stream:

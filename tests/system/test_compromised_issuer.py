@@ -61,7 +61,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.schema.records import Receipt, Signed, Suspect
-from replication.v1 import api_pb2, peer_pb2
+from replication.v1 import peer_pb2, permit_pb2
 from replication.verify.genesis_file import EPOCHS_FILE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -339,12 +339,12 @@ class FalseNode:
 
     def _allow(self, batches: Iterator[bytes], _context: Any) -> Iterator[bytes]:
         for batch in batches:
-            for raw in api_pb2.RequestPermitsRequest.FromString(batch).requests:
+            for raw in permit_pb2.RequestPermitsRequest.FromString(batch).requests:
                 request = decode(raw, PermitRequest)
                 verdict = PermitVerdict.to(request, 1, VerdictValue.ALLOW, "")
                 signed = SignedVerdicts.by(self._attacker.key, request.cluster, (verdict,))
                 self.verdicts += 1
-                yield api_pb2.RequestPermitsResponse(verdicts=encode(signed)).SerializeToString()
+                yield permit_pb2.RequestPermitsResponse(verdicts=encode(signed)).SerializeToString()
 
 
 def test_quorum_of_false_nodes_supplies_no_verdict_and_misleads_no_peer_operator_or_approver(

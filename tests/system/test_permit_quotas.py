@@ -27,7 +27,7 @@ from replication.node.setup.config import PermitSettings
 from replication.node.verdicts.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import PermitVerdict
-from replication.v1.api_pb2 import RequestPermitsRequest
+from replication.v1.permit_pb2 import RequestPermitsRequest
 
 pytestmark = pytest.mark.cluster
 

@@ -47,8 +47,13 @@ from replication.errors import (
 from replication.node.setup.directory import NodeDirectory
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
 from replication.schema.voting_rules import ClusterRules
-from replication.v1 import api_pb2
-from replication.v1.api_pb2 import ApprovalStatus, RequestApprovalRequest, RequestPermitsRequest, RequestPermitsResponse
+from replication.v1 import common_pb2
+from replication.v1.permit_pb2 import (
+    ApprovalStatus,
+    RequestApprovalRequest,
+    RequestPermitsRequest,
+    RequestPermitsResponse,
+)
 
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
 
@@ -263,7 +268,7 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(
             exercised.add(decision)
             is_over.wait()
         return ApprovalStatus(
-            proposal_id="prop-9999", decision=api_pb2.Decision.Value(f"DECISION_{decision.upper()}")
+            proposal_id="prop-9999", decision=common_pb2.Decision.Value(f"DECISION_{decision.upper()}")
         ).SerializeToString()
 
     async def request_reviews_while_node_1_is_silent() -> None:

@@ -43,7 +43,7 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitEr
 from replication.permits.uploads import Uploads
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, SignedVerdicts
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 TOOLS = [{"type": "function", "function": {"name": "read", "description": "Read a file.", "parameters": {}}}]
 

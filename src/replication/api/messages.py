@@ -1,7 +1,7 @@
 """The request and response types of the client API.
 
-Each struct corresponds to the message of the same name in `proto/replication/v1/api.proto`, which documents every
-field. `replication.api.convert` converts between the two by field name, so a new field must be added in both places.
+Each struct corresponds to the message of the same name in `proto/replication/v1/`, which documents every field.
+`replication.api.convert` converts between the two by field name, so a new field must be added in both places.
 
 Times are milliseconds since the Unix epoch, and 0 means not set. Hashes are lowercase hexadecimal.
 """

@@ -54,7 +54,7 @@ from replication.api.messages import (
     WithdrawApprovalRequest,
 )
 from replication.crypto.roles import Role
-from replication.v1 import api_pb2
+from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2
 
 
 class Call(Struct, frozen=True):
@@ -137,7 +137,8 @@ _UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListE
 
 def _call(request: type[Any], roles: frozenset[Role]) -> Call:
     method = request.__name__.removesuffix("Request")
-    services = api_pb2.DESCRIPTOR.services_by_name.values()
+    modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
+    services = (service for module in modules for service in module.DESCRIPTOR.services_by_name.values())
     service = next(service for service in services if method in service.methods_by_name)
     descriptor = service.methods_by_name[method]
     return Call(

@@ -22,7 +22,7 @@ A manual vote passes through these steps:
 
 To extend the node:
 
-* **An RPC**: add its request and roles to `api.methods.CALLS`, its definition to api.proto, a handler to
+* **An RPC**: add its request and roles to `api.methods.CALLS`, its definition to `proto/`, a handler to
   `rpc.client_service.ClientService`, and a method to both `AsyncClient` and `Client`.
 * **A reason to reject a vote**: add it to `ledger.results.Reason`, check it in `ledger.validate` and `verify.replay`,
   and give it a gRPC status in `rpc.status`.

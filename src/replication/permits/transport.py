@@ -24,7 +24,7 @@ from replication.permits.uploads import Uploads
 from replication.schema.epochs import Voter
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
 from replication.schema.voting_rules import ClusterRules
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 REOPEN_SECONDS: Final = 0.25
 """The delay before a failed stream is reopened.

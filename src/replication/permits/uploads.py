@@ -20,7 +20,7 @@ from agent_consensus.formats.transcripts import Transcript
 from replication._util.ratelimit import RateLimiter
 from replication.schema.permits import PermitRequest
 from replication.schema.records import MAX_ITEMS
-from replication.v1.api_pb2 import TranscriptPart
+from replication.v1.permit_pb2 import TranscriptPart
 
 MAX_PARTS_BYTES: Final = 64 * 1024
 """The size of the parts in one message. Other agents' requests travel between such messages."""

@@ -3,9 +3,30 @@
 isort:skip_file
 The protocol between the nodes of a cluster.
 
-Protocol messages are signed canonical JSON (see `replication.ordering.messages`). They are transported as the exact
-bytes that were signed, because decoding and re-encoding a message would drop fields that the receiver does not
-recognize.
+The path of one vote, in a cluster of n = 3f + 1 voters of which f may be faulty:
+
+1. A client calls `CastVote` at a voter's node, or the node's policy decides. The node stores a `Vote` on disk.
+2. The node signs a `Ballot`, which has the Merkle root of its unsent votes, with the voter's Ed25519 key.
+   The signature and the votes form a `SignedBallot`:
+     {"statement":{"record":{"cluster":HASH,"epoch":0,"root":HASH,"size":1,"type":"ballot"},
+                   "signature":SIGNATURE,"signer":"node-2","type":"signed"},
+      "type":"signedballot","votes":[{"proposal":HASH,"type":"vote","value":"approve"}]}
+3. The node sends the ballot to the coordinator as a `CommandOffer`, in an `Envelope` of its `Exchange` stream.
+4. The coordinator puts the ballot into a `Block`, and executes the block. If no missing vote can change the result,
+   the execution adds a `Tally`. An approval or a rejection needs a quorum of at least 2f + 1 votes for or against.
+5. The coordinator broadcasts the block in a `Proposed` message. Each node verifies the signatures and executes the
+   block itself, so it counts the votes again. If its result matches the block's `Header`, it signs a `Prepare`.
+6. The coordinator broadcasts 2f + 1 of these signatures as a `QuorumCertificate`. Each node then signs a `Commit`.
+   A second certificate, with 2f + 1 signatures on the `Commit`, makes the block final.
+7. Every node appends the same `Entry` for the ballot to its audit log, and another for the tally. The `prev_hash`
+   of an entry is the hash of the entry before it, so the log is a hash chain.
+
+The sections "Signatures" and "Merkle trees" of deploy/docs/reference/records.md specify the signed format.
+The test vector is "vote committedballot" in tests/vectors/records.json.
+
+Protocol messages are signed canonical JSON (see `replication.ordering.messages` and `replication.schema.records`).
+They are transported as the exact bytes that were signed, because decoding and re-encoding a message would drop
+fields that the receiver does not recognize.
 """
 
 from collections import abc as _abc

@@ -1,4 +1,4 @@
-"""The reference of the gRPC API, from the comments in `api.proto`."""
+"""The reference of the gRPC API, from the comments in `proto/`."""
 
 from __future__ import annotations
 
@@ -19,33 +19,37 @@ from grpc_tools import protoc  # type: ignore[import-untyped]
 from tests.docs.pages import ROOT
 from tests.docs.reference.markdown import required, table
 
+_FILES = [f"replication/v1/{name}.proto" for name in ("common", "voting", "audit", "permit", "cluster")]
+"""The files of the client API, in the order of the page. The first file has the introduction."""
 
-def _compile() -> FileDescriptorProto:
-    """Compile api.proto with its comments, which the generated Python code omits."""
+
+def _compile() -> list[FileDescriptorProto]:
+    """Compile the client API with its comments, which the generated Python code omits."""
     with TemporaryDirectory() as directory:
         output = Path(directory) / "api.pb"
-        arguments = [f"-I{ROOT / 'proto'}", "--include_source_info", f"-o{output}", "replication/v1/api.proto"]
-        if protoc.main(["protoc", *arguments]):
-            raise ValueError("protoc cannot compile api.proto")
-        return FileDescriptorSet.FromString(output.read_bytes()).file[0]
+        if protoc.main(["protoc", f"-I{ROOT / 'proto'}", "--include_source_info", f"-o{output}", *_FILES]):
+            raise ValueError("protoc cannot compile the files in proto/")
+        return list(FileDescriptorSet.FromString(output.read_bytes()).file)
 
 
 def render() -> Iterator[str]:
     """Yield the paragraphs of the page."""
-    file = _compile()
+    files = _compile()
     comments = {
-        tuple(location.path): textwrap.dedent(location.leading_comments or location.trailing_comments).strip()
+        (file.name, *location.path): textwrap.dedent(location.leading_comments or location.trailing_comments).strip()
+        for file in files
         for location in file.source_code_info.location
     }
     yield "# gRPC API"
-    yield required(comments[FileDescriptorProto.SYNTAX_FIELD_NUMBER,], "api.proto")
+    yield required(comments[_FILES[0], FileDescriptorProto.SYNTAX_FIELD_NUMBER], _FILES[0])
     yield (
-        f"The package is `{file.package}`, and the definitions are in `proto/{file.name}`. "
+        f"The package is `{files[0].package}`, and the files are in `proto/replication/v1/`. "
         "[The gRPC guide](../guides/grpc.md) shows how to connect."
     )
     yield "## Services"
-    for index, service in enumerate(file.service):
-        path = (FileDescriptorProto.SERVICE_FIELD_NUMBER, index)
+    services = [(file.name, index, service) for file in files for index, service in enumerate(file.service)]
+    for name, index, service in services:
+        path = (name, FileDescriptorProto.SERVICE_FIELD_NUMBER, index)
         yield f"### {service.name}"
         yield required(comments[path], service.name)
         methods = [
@@ -59,8 +63,9 @@ def render() -> Iterator[str]:
         ]
         yield table(("Method", "Request", "Response", "Description"), methods)
     yield "## Messages"
-    for index, message in sorted(enumerate(file.message_type), key=lambda item: item[1].name):
-        path = (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index)
+    messages = [(file.name, index, message) for file in files for index, message in enumerate(file.message_type)]
+    for name, index, message in sorted(messages, key=lambda item: item[2].name):
+        path = (name, FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index)
         yield f"### {message.name}"
         yield required(comments[path], message.name)
         fields = [
@@ -74,8 +79,9 @@ def render() -> Iterator[str]:
         if fields:
             yield table(("Field", "Type", "Description"), fields)
     yield "## Enums"
-    for index, enum in sorted(enumerate(file.enum_type), key=lambda item: item[1].name):
-        path = (FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, index)
+    enums = [(file.name, index, enum) for file in files for index, enum in enumerate(file.enum_type)]
+    for name, index, enum in sorted(enums, key=lambda item: item[2].name):
+        path = (name, FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, index)
         yield f"### {enum.name}"
         yield required(comments[path], enum.name)
         values = [

@@ -29,12 +29,12 @@ from replication.node.rpc.status import RequestRejectedError
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import ConcurrencyQuota
-from replication.v1 import api_pb2, peer_pb2
+from replication.v1 import audit_pb2, cluster_pb2, peer_pb2, permit_pb2, voting_pb2
 
 
 def methods() -> Iterator[MethodDescriptor]:
     """Yield every gRPC method that a node serves."""
-    for module in (api_pb2, peer_pb2, health_pb2, reflection_pb2):
+    for module in (voting_pb2, audit_pb2, permit_pb2, cluster_pb2, peer_pb2, health_pb2, reflection_pb2):
         descriptor: FileDescriptor = module.DESCRIPTOR
         for service in descriptor.services_by_name.values():
             yield from service.methods

@@ -20,7 +20,7 @@ from replication.api.convert import FieldError, checked, from_message, plain, to
 from replication.api.methods import CALLS
 from replication.crypto.roles import Role
 from replication.schema.records import TallyCause
-from replication.v1 import api_pb2
+from replication.v1 import common_pb2, permit_pb2, voting_pb2
 
 STRUCT_CLASSES = sorted(
     {kind for call in CALLS.values() for kind in (call.request, call.response)}, key=lambda kind: kind.__name__
@@ -179,7 +179,8 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
     ],
 )
 def test_protobuf_enum_matches_python_enum_and_reserves_zero_for_unspecified(enum_class: type[StrEnum]) -> None:
-    unspecified, *values = api_pb2.DESCRIPTOR.enum_types_by_name[enum_class.__name__].values
+    enums = {**common_pb2.DESCRIPTOR.enum_types_by_name, **voting_pb2.DESCRIPTOR.enum_types_by_name}
+    unspecified, *values = enums[enum_class.__name__].values
     prefix, _, suffix = unspecified.name.rpartition("_")
     assert (suffix, unspecified.number) == ("UNSPECIFIED", 0)
     assert {value.name for value in values} == {f"{prefix}_{member.upper()}" for member in enum_class}
@@ -188,7 +189,7 @@ def test_protobuf_enum_matches_python_enum_and_reserves_zero_for_unspecified(enu
 @pytest.mark.parametrize("decision", [0, 99])
 def test_response_with_unspecified_or_unknown_enum_value_is_rejected(decision: Any) -> None:
     with pytest.raises(FieldError) as caught:
-        from_message(api_pb2.ApprovalStatus(proposal_id="prop-0001", decision=decision), messages.ApprovalStatus)
+        from_message(permit_pb2.ApprovalStatus(proposal_id="prop-0001", decision=decision), messages.ApprovalStatus)
     assert caught.value.field == "decision"
 
 

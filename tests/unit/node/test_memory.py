@@ -24,7 +24,7 @@ from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, Tr
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Write
 from replication.storage.volume import headroom_bytes
-from replication.v1.api_pb2 import TranscriptPart
+from replication.v1.permit_pb2 import TranscriptPart
 
 MIB = 2**20
 

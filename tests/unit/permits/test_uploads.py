@@ -19,7 +19,7 @@ from replication.permits.uploads import MAX_PARTS_BYTES, Uploads
 from replication.schema import transcript_cache
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
 from replication.schema.transcript_cache import TranscriptCache
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 
 def transcript_of(*texts: str) -> Transcript:

@@ -56,7 +56,7 @@ from replication.schema.grants import MAX_GRANT_MS, Grant
 from replication.schema.permits import Permit, PermitRequest
 from replication.schema.records import Close, Disclosure, Proposal, Receipt, Signed
 from replication.schema.restrictions import Restriction
-from replication.v1.api_pb2 import RequestPermitsRequest
+from replication.v1.permit_pb2 import RequestPermitsRequest
 from replication.verify.status_list import HEAD_FILE
 
 ACCOMPLICE: Final = "accomplice"

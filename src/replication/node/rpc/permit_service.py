@@ -85,7 +85,7 @@ from replication.schema.records import MAX_ITEMS, Excerpt
 from replication.schema.transcript_cache import TranscriptPool
 from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
+from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_SECONDS: Final = 0.01
 """The CPU time for one message after which its remaining requests are sent to the policy process."""

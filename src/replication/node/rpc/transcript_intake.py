@@ -20,7 +20,7 @@ from msgspec import MsgspecError, json
 from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES, Transcript, TranscriptEntry
 from replication.schema.permits import PermitRequest
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
-from replication.v1.api_pb2 import TranscriptPart
+from replication.v1.permit_pb2 import TranscriptPart
 
 Key = TypeVar("Key")
 
