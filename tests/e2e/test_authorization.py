@@ -51,7 +51,7 @@ CALLS = {
     "replication.v1.AuditService/ListEntries": READ_ROLES,
     "replication.v1.AuditService/GetHead": READ_ROLES,
     "replication.v1.AuditService/GetStatusListFile": {*READ_ROLES, "enforcer"},
-    "replication.v1.AuditService/ListEpochs": READ_ROLES,
+    "replication.v1.AuditService/ListEpochs": {*READ_ROLES, "enforcer"},
     "replication.v1.AuditService/VerifyChain": READ_ROLES,
     "replication.v1.AuditService/ExportChain": READ_ROLES,
     "replication.v1.AuditService/PrepareCheckpoint": {"operator", "admin"},

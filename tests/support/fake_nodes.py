@@ -14,6 +14,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.status_lists import attest_head
 
 from acp_harness.simulation.signatures import FastKey
+from replication.client import Endpoint
 from replication.errors import ConflictError, ResponseError
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Add, AddExecutor
@@ -40,7 +41,7 @@ class FakeNodes:
     def __init__(self) -> None:
         self.builder = LedgerBuilder()
         self.builder.keys["fence-1"] = EXECUTOR_KEY
-        self.config = SimpleNamespace(endpoints=(), discover_voters=True)
+        self._epochs = EpochChain(self.builder.genesis)
         self.overrides: dict[tuple[str, str], Callable[..., Any]] = {}
         self.behind: set[str] = set()
         self.requests: list[tuple[str, str]] = []
@@ -49,6 +50,13 @@ class FakeNodes:
         self.builder.block()  # Give epoch 0 another block before its last block.
         self.builder.change(AddExecutor(self.builder.executor("fence-1")))
         self.replicate()
+
+    def epoch_chain(self) -> EpochChain:
+        return self._epochs
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        return tuple(Endpoint(voter.address, voter.id) for voter in self._epochs.latest.voters)
 
     # Changing the ledger.
 

@@ -72,6 +72,9 @@ def channel_options(voter_id: str) -> Options:
 CALL_ID_KEY: Final = "acp-call-id"
 """The metadata key of the call ID, which correlates a call with log lines. Unlike a request ID, it has no effect."""
 
+EPOCH_REVISION_KEY: Final = "acp-epoch-revision-bin"
+"""The key of the response metadata with the node's `Epoch.revision`, as a big-endian integer."""
+
 
 def new_call_id() -> str:
     """Return a random call ID."""

@@ -69,6 +69,8 @@ class Call(Struct, frozen=True):
     response_message: type[Message]
     is_stream: bool
     roles: frozenset[Role]
+    is_read: bool
+    """Whether a client may send the request to several nodes at once. A long poll of the status list is no read."""
     is_restricted: bool
     """Whether the caller also needs the node's local socket, or a key that the node pins."""
     is_signed: bool
@@ -106,7 +108,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     GetCertificateRequest: READERS,
     ListEntriesRequest: READERS,
     GetHeadRequest: READERS,
-    ListEpochsRequest: READERS,
+    ListEpochsRequest: READERS | ENFORCERS,  # The status list contains the same proofs.
     GetStatusListFileRequest: READERS | ENFORCERS,  # Every agent host has a copy of the status list.
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
@@ -151,6 +153,7 @@ def _call(request: type[Any], roles: frozenset[Role]) -> Call:
         response_message=GetMessageClass(descriptor.output_type),
         is_stream=descriptor.server_streaming,
         roles=roles,
+        is_read=Role.VIEWER in roles and request is not GetStatusListFileRequest,
         is_restricted=request in _RESTRICTED,
         is_signed=roles == READERS and not descriptor.server_streaming and request not in _UNSIGNED,
     )

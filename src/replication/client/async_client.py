@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypedDict, TypeVar, Unpack
 
@@ -17,7 +18,7 @@ import msgspec
 
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.names import is_family
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.times import host_time_ms
 from replication.api import convert, messages
@@ -31,11 +32,11 @@ from replication.api.messages import (
     VoteValue,
 )
 from replication.client.config import ClientConfig, Endpoint, trusted_epochs
-from replication.client.transport import SignatureCheck, Transport
+from replication.client.epochs import fetch_epochs
+from replication.client.transport import Transport
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.evidence import copy_evidence
 from replication.consensus.holds import RELEASE
-from replication.crypto.keys import verify
 from replication.errors import (
     ConflictError,
     DeadlineExceededError,
@@ -50,10 +51,9 @@ from replication.errors import (
     VerificationError,
 )
 from replication.schema.epochs import Epoch
-from replication.schema.records import Signed
+from replication.schema.records import AuditEventType, Signed
 from replication.schema.restrictions import Restriction, restriction_error
 from replication.verify import CertificateReport, EpochChain, verify_certificate
-from replication.verify.epochs import read_epoch_proofs
 
 T = TypeVar("T")
 
@@ -63,9 +63,6 @@ EXPORT_TIMEOUT_SECONDS: Final = 600.0
 """The default time limit for exporting or verifying the whole audit log, which can take minutes."""
 
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
-
-KEY_QUERY_SECONDS: Final = 5.0
-"""The time limit for fetching a page of the epochs that prove a voter's new key."""
 
 FINAL_QUERY_SECONDS: Final = 1.0
 """The time limit of the last query that is made after a wait has timed out."""
@@ -123,6 +120,9 @@ class AsyncClient:
     once, even after a `DeadlineExceededError`. Requests to vote, close a proposal or record an execution never fail
     over, because the receiving node signs them with its own key.
 
+    The client follows changes of the voters. It learns of a change from its next response, verifies the change against
+    the genesis file, and stores it in `epochs.json` beside that file.
+
     Each response comes from a single node, which may be compromised. Before you act on a decision, fetch it with
     `certificate`, which verifies it against the genesis file.
 
@@ -166,10 +166,8 @@ class AsyncClient:
         """
         self.config = config
         self._timeout_seconds = timeout_seconds
-        signatures = None if config.genesis is None else SignatureCheck(config.genesis.cluster, self._is_signed_by)
-        self._transport = Transport(config, rounds=rounds, signatures=signatures)
-        self._epochs: EpochChain | None = None
-        """The epochs verified so far, against which later certificates are checked."""
+        self._epochs = None if config.genesis is None else trusted_epochs(config, config.genesis)
+        self._transport = Transport(config, rounds=rounds, epochs=self._epochs)
 
     @classmethod
     def from_directory(
@@ -200,6 +198,13 @@ class AsyncClient:
     async def close(self) -> None:
         """Close the connections, and cancel the calls that are in progress."""
         await self._transport.close()
+        if self._epochs is not None:
+            self._epochs.sync()
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """The nodes that the client calls now: any configured nodes, and the voters of its newest verified epoch."""
+        return self._transport.endpoint_list.endpoints
 
     async def _call(
         self, request: messages.Request[T], timeout_seconds: float | None = None, node: str | None = None
@@ -672,6 +677,9 @@ class AsyncClient:
                         raise ResponseError(f"the node sent audit entry {entry.sequence} instead of {next_sequence}")
                     next_sequence = entry.sequence + 1
                     has_progressed = True
+                    if entry.event_type == AuditEventType.GOVERNANCE and self._epochs is not None:
+                        with suppress(RemoteError, ResponseError, VerificationError):  # A stream announces no epoch.
+                            await self.epoch(node=node, timeout_seconds=FINAL_QUERY_SECONDS)
                     yield entry
                 return
             except RemoteError as error:
@@ -797,7 +805,7 @@ class AsyncClient:
         if self.config.genesis is None or all(proposal.action != GOVERNANCE for proposal in proposals):
             return None
         await self.epoch(**options)
-        return self._epochs
+        return self.epoch_chain()
 
     def epoch_chain(self) -> EpochChain:
         """Return the epochs that this client has verified so far. Later calls extend the same object.
@@ -810,10 +818,9 @@ class AsyncClient:
         Raises:
             UsageError: The client has no genesis file.
         """
-        if self.config.genesis is None:
+        if self._epochs is None:
             raise UsageError("Verification requires the genesis file. Specify the cluster directory with --dir DIR.")
-        self._epochs = self._epochs or trusted_epochs(self.config, self.config.genesis)
-        return self._epochs
+        return self._epochs.chain
 
     async def follow_epochs(self, known: EpochChain, **options: Unpack[CallOptions]) -> None:
         """Bring a chain of verified epochs up to date.
@@ -825,27 +832,9 @@ class AsyncClient:
         Raises:
             VerificationError: The node sent an invalid epoch proof.
         """
-        while True:
-            from_epoch = known.latest.number
-            page = await self._call(messages.ListEpochsRequest(from_epoch), **options)
-            if not page.proofs:
-                return self._transport.endpoint_list.know(known.latest)
-            if known.latest.number == from_epoch:  # No concurrent call has extended the chain.
-                known.follow(read_epoch_proofs(page.proofs))
-
-    async def _is_signed_by(self, voter_id: str, signature: bytes, message: bytes, timeout_seconds: float) -> bool:
-        """Return whether a voter has signed a message.
-
-        If the known key does not match, the client fetches newer epochs from that voter, whose key may be new.
-        """
-        known = self.epoch_chain()
-        if verify(known.latest.node_key(voter_id) or b"", signature, message):
-            return True
-        if not signature or timeout_seconds <= 0:
-            return False
-        with suppress(RemoteError, ResponseError, VerificationError, MalformedError):
-            await self.follow_epochs(known, node=voter_id, timeout_seconds=min(timeout_seconds, KEY_QUERY_SECONDS))
-        return verify(known.latest.node_key(voter_id) or b"", signature, message)
+        await fetch_epochs(known, partial(self._call, **options))
+        if self._epochs is not None:
+            self._epochs.sync()
 
     async def get_status_list_file(
         self, name: str, if_none_match: str = "", wait_ms: int = 0, **options: Unpack[CallOptions]
@@ -1137,7 +1126,7 @@ class AsyncClient:
         started_at = time.monotonic()
         if not (self.config.prefer_sockets and self.config.sockets):  # A local socket needs no TLS certificate.
             self.config.check()
-        known = self._transport.endpoint_list.endpoints
+        known = self.endpoints
         statuses = await self._statuses(known, timeout_seconds)
         elapsed = 0.0  # The time from the first round of calls to the latest round.
         while (

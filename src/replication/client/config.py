@@ -13,7 +13,8 @@ connection is opened: a missing file, a key that other users can read or that do
 certificate that has expired or belongs to another cluster.
 
 Clients follow the files from which their credentials were loaded, and renew the TLS certificate of a directory that
-joined through an issuer (`replication.client.credentials`).
+joined through an issuer (`replication.client.credentials`). They also keep `epochs.json` up to date
+(`replication.client.epochs`).
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.client.credentials import CredentialFiles, Credentials
+from replication.client.epochs import KnownEpochs
 from replication.crypto.pki import check_certificate, require_key_pair
 from replication.crypto.roles import CertificateError, CertificateExpiredError, Role
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.verify.epochs import EpochChain
-from replication.verify.genesis_file import load_epochs, load_genesis
 
 ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.ENFORCER)
 """The client roles, in the order of preference when the caller does not name one."""
@@ -74,7 +75,7 @@ class ClientConfig:
     """
 
     endpoints: tuple[Endpoint, ...]
-    """The nodes to call, in the order in which they are tried."""
+    """The nodes to call first, in order. They default to the voters of the stored epoch, and then change with them."""
     certificate: bytes
     """The client's TLS certificate, in PEM format."""
     private_key: bytes = field(repr=False)
@@ -86,7 +87,7 @@ class ClientConfig:
     certificate_name: str = "the client certificate"
     """The name of the TLS certificate in error messages, usually its path."""
     discover_voters: bool = True
-    """Whether the client also calls voters that it discovers from the cluster, after the configured endpoints."""
+    """Whether the client also calls the voters of the newest epoch that it has verified, after `endpoints`."""
     sockets: Mapping[str, Path] = field(default_factory=dict, hash=False)
     """The local sockets of the nodes on this host, by voter ID.
 
@@ -98,8 +99,13 @@ class ClientConfig:
 
     Writes that do not name a voter then go only to those voters.
     """
+    propose_locally: bool = False
+    """Whether proposals and receipts also use a voter's socket if it exists, as votes do.
+
+    The audit log then records one name, `local-operator`, for all of them. The `acp` command sets this.
+    """
     _files: CredentialFiles | None = field(default=None, repr=False, compare=False)
-    _epochs: EpochChain | None = field(default=None, repr=False, compare=False)
+    _epochs: KnownEpochs | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.endpoints:
@@ -227,13 +233,15 @@ def followed_files(config: ClientConfig) -> CredentialFiles | None:
     return files if files is not None and files.loaded == own else None
 
 
-def trusted_epochs(config: ClientConfig, genesis: Genesis) -> EpochChain:
-    """Return a new chain with the epochs that the host has saved.
+def trusted_epochs(config: ClientConfig, genesis: Genesis) -> KnownEpochs:
+    """Return the epochs that the host has stored, for one new client.
 
     A client that started from the genesis file alone would trust the keys that these epochs have retired.
     """
     saved = config._epochs
-    return saved.copy() if saved is not None and saved.genesis.cluster == genesis.cluster else EpochChain(genesis)
+    if saved is not None and saved.chain.genesis.cluster == genesis.cluster:
+        return saved.copy()
+    return KnownEpochs(EpochChain(genesis))
 
 
 def parse_endpoint(text: str) -> Endpoint:
@@ -288,16 +296,15 @@ def resolve(
             f"{', '.join(name for name in options if not options[name])}. "
             "For the cluster of acp dev, run the command in its project directory."
         )
-    loaded_genesis = None if genesis is None else load_genesis(genesis)
-    epochs = None if loaded_genesis is None else load_epochs(Path(genesis or "").parent, loaded_genesis)
-    parsed_endpoints = _endpoints(endpoints, None if epochs is None else epochs.latest)
+    epochs = None if genesis is None else KnownEpochs.load(Path(genesis))
+    parsed_endpoints = _endpoints(endpoints, None if epochs is None else epochs.chain.latest)
     files = CredentialFiles(Path(certificate), Path(key), Path(ca_certificate))
     return ClientConfig(
         endpoints=parsed_endpoints,
         certificate=files.loaded.certificate,
         private_key=files.loaded.private_key,
         ca_certificate=files.loaded.ca_certificate,
-        genesis=loaded_genesis,
+        genesis=None if epochs is None else epochs.chain.genesis,
         certificate_name=str(certificate),
         sockets=sockets,
         _files=files,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from replication.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
-from replication.client.config import ClientConfig
+from replication.client.config import ClientConfig, Endpoint
 from replication.client.transport import require_own_process
 from replication.errors import UsageError
 from replication.verify import EpochChain
@@ -113,6 +113,15 @@ class Client:
             OperatorError: A file is missing, unreadable or invalid.
         """
         return cls(ClientConfig.from_directory(directory, role), timeout_seconds=timeout_seconds)
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """The nodes that the client calls now: any configured nodes, and the voters of its newest verified epoch."""
+
+        async def read() -> tuple[Endpoint, ...]:  # Reading can extend the epochs, which belong to the client's thread.
+            return self._client.endpoints
+
+        return self._run(read())
 
     def epoch_chain(self) -> EpochChain:
         """Return the epochs that this client has verified so far. Later calls extend the same object.

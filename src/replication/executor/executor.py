@@ -127,7 +127,7 @@ class Executor:
         """Execute decisions and deliver receipts until the task is canceled."""
         status_sync = self.status_sync
         async with asyncio.TaskGroup() as self._tasks:
-            self._tasks.create_task(status_sync.run(lambda: node_sources(self.client, status_sync.known.latest)))
+            self._tasks.create_task(status_sync.run(lambda: node_sources(self.client, status_sync.known)))
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_SECONDS):

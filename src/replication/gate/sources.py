@@ -8,15 +8,16 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from contextlib import suppress
 from hashlib import sha256
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
-from replication.errors import CallerError, PeerError
+from replication.errors import CallerError, PeerError, VerificationError
 from replication.gate.cache import StatusListCache
-from replication.schema.epochs import Epoch
+from replication.verify.epochs import EpochChain
 from replication.verify.status_list import HEAD_FILE, max_bytes
 
 if TYPE_CHECKING:
@@ -97,14 +98,14 @@ class NodeSource(StatusListSource):
         self._head = b""
 
 
-def node_sources(client: AsyncClient, epoch: Epoch) -> list[StatusListSource]:
-    """Return a status list source for each node that a client is configured to use.
+def node_sources(client: AsyncClient, known: EpochChain) -> list[StatusListSource]:
+    """Return a status list source for each node that a client calls, after the client has learned the epochs `known`.
 
-    If the client has voter discovery enabled, every voter of `epoch` is also included.
+    A cached status list can prove newer voters than the client has stored.
     """
-    configured = [endpoint.voter_id for endpoint in client.config.endpoints]
-    voters = epoch.ids if client.config.discover_voters else ()
-    return [NodeSource(client, voter) for voter in dict.fromkeys((*configured, *voters))]
+    with suppress(VerificationError):  # `StatusListSync` then rejects and reports the lists of the other history.
+        client.epoch_chain().learn(known)
+    return [NodeSource(client, voter) for voter in dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints)]
 
 
 class WebSource(StatusListSource):

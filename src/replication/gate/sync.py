@@ -77,8 +77,8 @@ class StatusListSync:
     Args:
         genesis: The genesis file of the cluster.
         directory: The cache directory that gates read, or None to keep the status list in memory only.
-        pin: An epoch as NUMBER:DIGEST, as printed by `acp status`. A status list is accepted only if its epoch proofs
-            include this epoch, so keys that were retired earlier cannot forge one.
+        pin: An epoch as NUMBER:DIGEST, as printed by `acp status --epoch-pin`. A status list is accepted only if its
+            epoch proofs include this epoch, so keys that were retired earlier cannot forge one.
 
     Raises:
         CallerError: `pin` is malformed.
@@ -86,7 +86,7 @@ class StatusListSync:
 
     def __init__(self, genesis: Genesis, directory: Path | None = None, pin: str = "") -> None:
         if pin and not re.fullmatch(r"[0-9]{1,15}:[0-9a-f]{64}", pin):
-            raise CallerError(f"{pin!r:.100} is not a valid epoch. Use NUMBER:DIGEST, as printed by acp status.")
+            raise CallerError(f"{pin!r:.100} is not a valid epoch. Use NUMBER:DIGEST, from acp status --epoch-pin.")
         self.known = EpochChain(genesis)
         self.report: StatusListReport | None = None
         self.clock = StatusListClock()

@@ -33,7 +33,7 @@ from replication.issuer.errors import IssuerError
 from replication.issuer.registry import Registry, open_registry
 from replication.issuer.tokens import Charter
 from replication.schema.genesis import Genesis
-from replication.verify.genesis_file import EPOCHS_FILE, load_genesis
+from replication.verify.genesis_file import load_genesis
 
 CLIENT_NAME: Final = "issuer"
 """The name under which the issuer proposes changes. No token can grant it."""
@@ -70,7 +70,6 @@ class IssuerDirectory:
         self.roots_file = path / "ca" / "ca.crt"
         self.intermediate_file = path / "ca" / "intermediate.pem"
         self.genesis_file = path / "genesis.json"
-        self.epochs_file = path / EPOCHS_FILE
         self.server_file = path / "tls" / "server.pem"
         self.client = credential_paths(path, Role.OPERATOR)
         self._genesis: Genesis | None = None

@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import Final
 
 from replication._util.codec import digest_of, encode
-from replication._util.files import write_file
 from replication.admin.enrollment.enrollment_files import JoinRequest
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint
@@ -104,17 +103,13 @@ class Membership:
 
     async def _follow_all(self, nodes: Sequence[Endpoint]) -> None:
         async with self._connect(nodes) as client:
-            voters = list(dict.fromkeys(endpoint.voter_id for endpoint in client.config.endpoints))
-            results = await asyncio.gather(*(self._follow(client, voter) for voter in voters), return_exceptions=True)
+            voters = list(dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints))
+            queries = (client.epoch(node=voter, timeout_seconds=FOLLOW_SECONDS) for voter in voters)
+            results = await asyncio.gather(*queries, return_exceptions=True)
+            self.epochs.learn(client.epoch_chain())  # The client has stored them in the issuer's directory.
             failures = [result for result in results if isinstance(result, BaseException)]
             if len(failures) == len(voters):
                 raise failures[0]
-
-    async def _follow(self, client: AsyncClient, voter: str) -> None:
-        epochs = self.epochs.copy()
-        await client.follow_epochs(epochs, node=voter, timeout_seconds=FOLLOW_SECONDS)
-        if self.epochs.learn(epochs):
-            write_file(self._directory.epochs_file, self.epochs.text)
 
     async def propose(self, record: Record, change: Approvable) -> str:
         """Propose a change for the holder of a name, unless its proposal is still open, and return the proposal's ID.

@@ -71,7 +71,7 @@ class Follower:
         from replication.client import AsyncClient  # imported here so that following mirrors does not load gRPC
 
         client = await stack.enter_async_context(AsyncClient(self._origin))
-        return lambda: node_sources(client, self._writer.known.latest)
+        return lambda: node_sources(client, self._writer.known)
 
     async def _stand_by(self) -> None:
         """Verify what the other process writes, until the directory's lock is free."""

@@ -13,7 +13,7 @@ from replication.schema.genesis import Genesis, GenesisError, parse_genesis
 from replication.verify.epochs import EpochChain
 
 EPOCHS_FILE: Final = "epochs.json"
-"""The name of the file beside the genesis file with the membership changes that a host knew when it joined."""
+"""The name of the file beside the genesis file with the epoch changes that a host has verified."""
 
 MAX_EPOCHS_BYTES: Final = 64 * 1024 * 1024
 

@@ -31,7 +31,7 @@ from replication._util.codec import decode, encode
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api import convert, messages
 from replication.api import methods as methods_module
-from replication.api.channels import CALL_ID_KEY
+from replication.api.channels import CALL_ID_KEY, EPOCH_REVISION_KEY
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, response_input
 from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
@@ -76,6 +76,10 @@ class State:
     entries: list[EntryInfo] = field(default_factory=lambda: [entry(number) for number in range(7)])
     epochs: tuple[bytes, ...] = ()
     withholding_epochs: set[str] = field(default_factory=set)
+    false_revisions: dict[str, int] = field(default_factory=dict)
+    """The epoch revision that each lying node announces."""
+    exports: dict[str, list[bytes]] = field(default_factory=dict)
+    """The audit log of each node that has a real one."""
     certificate: str = '{"format":"made up"}\n'
     answered: str = "agent-7"
     """The agent name and the reason in the single verdict of each node's verdict log."""
@@ -215,9 +219,12 @@ class Service:
         def respond(raw: bytes, context: Any) -> bytes:
             self.enter(call.method, context)
             response = write(method(read(raw), context))
+            revision = 0 if self.node in self.state.withholding_epochs else len(self.state.epochs)
+            trailers = [(EPOCH_REVISION_KEY, self.state.false_revisions.get(self.node, revision).to_bytes(8))]
             if challenge := metadata_value(context.invocation_metadata(), CHALLENGE_KEY):
                 signed = response_input(self.state.genesis.cluster, self.node, call.path, challenge, raw, response)
-                context.set_trailing_metadata(((SIGNATURE_KEY, self.key.sign(signed)),))
+                trailers.append((SIGNATURE_KEY, self.key.sign(signed)))
+            context.set_trailing_metadata(trailers)
             return response
 
         def stream(raw: bytes, context: Any) -> Iterator[bytes]:
@@ -433,6 +440,9 @@ class Service:
         return messages.ChainVerification(valid=True, height=3, audit_size=7, audit_head=HEAD)
 
     def export_chain(self, _request: messages.ExportChainRequest, _context: Any) -> Iterator[messages.ExportChunk]:
+        if self.node in self.state.exports:
+            yield from (messages.ExportChunk((line.decode().strip(),)) for line in self.state.exports[self.node])
+            return
         yield messages.ExportChunk(('{"type":"export"}', '{"type":"block"}'))
         yield messages.ExportChunk(('{"type":"end"}',))
 

@@ -62,6 +62,7 @@ def fake(shared: FakeCluster) -> FakeCluster:
     state.calls.clear()
     state.corrupt = False
     state.closes_ms = 7
+    (shared.directory / "epochs.json").unlink(missing_ok=True)
     return shared
 
 

@@ -461,7 +461,7 @@ def test_client_certificate_rejected_by_node_raises_tls_handshake_error(
 def test_node_with_wrong_voter_identity_raises_tls_handshake_error(fake: FakeCluster) -> None:
     address = fake.genesis.epoch.voters[1].address
     config = resolve(directory=fake.directory, endpoints=[f"node-1={address}"])
-    with Client(config, rounds=1) as client, pytest.raises(TlsHandshakeError):
+    with Client(config.only("node-1"), rounds=1) as client, pytest.raises(TlsHandshakeError):
         client.summary()
 
 
@@ -503,7 +503,7 @@ def test_client_queries_all_nodes_before_reporting_unknown_voter(fake: FakeClust
     """The voter may have joined recently, unless voter discovery is disabled."""
     with pytest.raises(UnknownNodeError, match="'node-9'"):
         client.summary(node="node-9")
-    assert sorted(fake.calls) == [("GetStatus", f"node-{number}") for number in range(1, 5)]
+    assert sorted(fake.calls) == [("ListEpochs", f"node-{number}") for number in range(1, 5)]
     fake.calls.clear()
     narrow = ClientConfig.from_directory(fake.directory).only("node-1")
     with Client(narrow) as alone, pytest.raises(UnknownNodeError):

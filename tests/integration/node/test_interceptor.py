@@ -55,7 +55,7 @@ def test_access_table_separates_peer_and_client_permissions() -> None:
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
             assert roles == {Role.OPERATOR, Role.ADMIN}
         elif Role.NODE in roles:
-            excluded = set() if path.endswith("/GetStatusListFile") else {Role.ENFORCER}
+            excluded = set() if path.endswith(("/GetStatusListFile", "/ListEpochs")) else {Role.ENFORCER}
             assert roles == set(Role) - excluded, f"{path}: a voter may only read"
 
 

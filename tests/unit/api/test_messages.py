@@ -142,7 +142,7 @@ def test_protobuf_parsing_error_names_the_invalid_field_and_its_problem(
 def test_read_and_write_rpcs_allow_expected_roles() -> None:
     for call in CALLS.values():
         assert call.roles
-        if call.method == "GetStatusListFile":  # Every agent host needs the status list.
+        if call.method in ("GetStatusListFile", "ListEpochs"):  # Every agent host needs the status list and its epochs.
             assert call.roles == set(Role)
             continue
         if call.method == "GetAgentPolicy":  # The node responds only about the caller's own agents.

@@ -1,44 +1,85 @@
-"""The client's list of endpoints, including voters that it discovers from unverified reports."""
+"""The client's list of endpoints: those of its verified epoch, or without a genesis file those that nodes report."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 import pytest
+from tests.support.recorder import make_genesis
 
 from replication.client import ClientConfig, Endpoint, transport
+from replication.client.epochs import KnownEpochs
 from replication.client.transport import EndpointList
-from replication.crypto import pki
-from replication.crypto.roles import Identity, Role
 from replication.errors import UnknownNodeError
 from replication.schema.epochs import MAX_VOTERS, Epoch, Voter
 from replication.schema.voting_rules import ClusterRules
+from replication.verify import EpochChain
 
 CONFIGURED = (Endpoint("a.example:7001", "node-1"), Endpoint("b.example:7001", "node-2"))
 CONFIG = ClientConfig(CONFIGURED, b"", b"", b"")
+A, B = CONFIGURED
+C = Endpoint("c.example:7001", "node-3")
+MOVED_A = Endpoint("moved.example:7001", "node-1")
+TUNNEL_TO_A = Endpoint("localhost:7001", "node-1")
+
+
+def epoch_of(*endpoints: Endpoint) -> Epoch:
+    voters = (
+        Voter(endpoint.voter_id, bytes([number] * 32), b"", address=endpoint.address)
+        for number, endpoint in enumerate(endpoints)
+    )
+    return Epoch(0, tuple(voters), ClusterRules())
+
+
+def after_changes(config: ClientConfig, *memberships: tuple[Endpoint, ...]) -> EndpointList:
+    """Return the list of a client that started with the voters A and B, and then verified further epochs."""
+    chain = EpochChain(make_genesis())
+    chain.epochs = [epoch_of(A, B)]
+    endpoint_list = EndpointList(config, KnownEpochs(chain))
+    chain.epochs += [epoch_of(*voters) for voters in memberships]
+    return endpoint_list
+
+
+@pytest.mark.parametrize(
+    ("configured", "voters", "expected"),
+    [
+        pytest.param((A, B), (A, B, C), (A, B, C), id="added"),
+        pytest.param((A, B), (B, C), (B, C), id="replaced"),
+        pytest.param((A, B), (MOVED_A, B), (B, MOVED_A), id="moved"),
+        pytest.param((B, A), (A, B, C), (B, A, C), id="configured order"),
+        pytest.param((TUNNEL_TO_A,), (MOVED_A, C), (TUNNEL_TO_A, MOVED_A, C), id="own address"),
+    ],
+)
+def test_endpoint_list_follows_the_newest_verified_epoch(
+    configured: tuple[Endpoint, ...], voters: tuple[Endpoint, ...], expected: tuple[Endpoint, ...]
+) -> None:
+    assert after_changes(replace(CONFIG, endpoints=configured), voters).endpoints == expected
+
+
+def test_endpoint_list_resolves_a_former_voter_to_its_last_address() -> None:
+    endpoint_list = after_changes(CONFIG, (MOVED_A, B), (B, C))
+    assert endpoint_list.endpoints_of("node-1") == (MOVED_A,)
+    with pytest.raises(UnknownNodeError, match="Known voters: node-2, node-3"):
+        endpoint_list.endpoints_of("node-9")
+
+
+def test_node_cannot_override_verified_voter_address() -> None:
+    endpoint_list = after_changes(CONFIG, (A, B, C))
+    for false_report in ([], [("node-3", "evil.example:1")]):
+        endpoint_list.learn(false_report)
+        assert endpoint_list.endpoints == (A, B, C)
+        assert not endpoint_list.lacks("node-3")
 
 
 def test_endpoint_list_keeps_configured_endpoints_first() -> None:
     endpoint_list = EndpointList(CONFIG)
     endpoint_list.learn([("node-3", "c.example:7001"), ("node-1", "evil.example:1"), ("node-2", "b.example:7001")])
-    discovered = (Endpoint("c.example:7001", "node-3"), Endpoint("evil.example:1", "node-1"))
+    discovered = (C, Endpoint("evil.example:1", "node-1"))
     assert list(endpoint_list.endpoints) == [*CONFIGURED, *discovered]
-    assert endpoint_list.endpoints_of("node-1") == (CONFIGURED[0], discovered[1])
-    assert endpoint_list.endpoints_of("node-3") == (discovered[0],)
+    assert endpoint_list.endpoints_of("node-1") == (A, discovered[1])
+    assert endpoint_list.endpoints_of("node-3") == (C,)
     endpoint_list.learn([("node-4", "d.example:7001")])
     assert list(endpoint_list.endpoints) == [*CONFIGURED, Endpoint("d.example:7001", "node-4")]
-
-
-def test_node_cannot_override_verified_voter_address() -> None:
-    endpoint_list = EndpointList(CONFIG)
-    voters = [Voter(f"node-{n}", bytes([n] * 32), b"", address=f"{'abc'[n - 1]}.example:7001") for n in (1, 2, 3)]
-    endpoint_list.know(Epoch(4, tuple(voters), ClusterRules()))
-    verified = Endpoint("c.example:7001", "node-3")
-    for false_report in ([], [("node-3", "evil.example:1")]):
-        endpoint_list.learn(false_report)
-        assert list(endpoint_list.endpoints)[:3] == [*CONFIGURED, verified]
-        assert endpoint_list.endpoints_of("node-3")[0] == verified
-        assert not endpoint_list.lacks("node-3")
 
 
 def test_endpoint_list_skips_malformed_and_excess_reported_endpoints() -> None:
@@ -60,29 +101,21 @@ def test_endpoint_list_discovers_address_of_new_voter() -> None:
     assert not endpoint_list.lacks("node-3")
 
 
-def test_endpoint_list_is_due_for_refresh_after_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endpoint_list_grants_one_refresh_in_each_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
     endpoint_list = EndpointList(CONFIG)
-    assert not endpoint_list.is_due
-    monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
-    assert endpoint_list.is_due
+    assert not endpoint_list.take_refresh()
+    now[0] += transport.VOTER_REFRESH_SECONDS
+    assert [endpoint_list.take_refresh(), endpoint_list.take_refresh()] == [True, False]
 
 
 def test_endpoint_list_with_discovery_disabled_ignores_new_voters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
     for config in (CONFIG.only("node-1"), replace(CONFIG, discover_voters=False)):
-        endpoint_list = EndpointList(config)
-        endpoint_list.learn([("node-3", "c.example:7001")])
-        endpoint_list.know(Epoch(0, (Voter("node-3", bytes(32), b"", address="c.example:7001"),), ClusterRules()))
-        assert endpoint_list.endpoints == config.endpoints
-        assert (endpoint_list.is_due, endpoint_list.lacks("node-3")) == (False, False)
-
-
-@pytest.mark.parametrize(("role", "agents", "asks"), [(Role.VIEWER, (), True), (Role.ENFORCER, ("crew",), False)])
-def test_endpoint_list_asks_for_voters_only_if_role_may_read_status(
-    monkeypatch: pytest.MonkeyPatch, role: Role, agents: tuple[str, ...], asks: bool
-) -> None:
-    monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
-    identity = Identity("ab" * 32, role, "caller", agents)
-    certificate = pki.sign_csr(*pki.create_ca("test"), pki.create_csr("caller")[0], identity)
-    endpoint_list = EndpointList(replace(CONFIG, certificate=certificate))
-    assert (endpoint_list.is_due, endpoint_list.lacks("node-3")) == (asks, asks)
+        for endpoint_list in (EndpointList(config), after_changes(config, (C,))):
+            endpoint_list.learn([("node-3", "c.example:7001")])
+            assert endpoint_list.endpoints == config.endpoints
+            assert (endpoint_list.take_refresh(), endpoint_list.lacks("node-3")) == (False, False)
+            with pytest.raises(UnknownNodeError):
+                endpoint_list.endpoints_of("node-3")

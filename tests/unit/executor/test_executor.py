@@ -96,7 +96,7 @@ def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None
 async def run_round(executor: Executor) -> None:
     """Fetch the status list from every voter, run the pending actions, and deliver the receipts."""
     list_sync = executor.status_sync
-    for source in node_sources(executor.client, list_sync.known.latest):
+    for source in node_sources(executor.client, list_sync.known):
         await list_sync._attempt(list_sync.sources.setdefault(source.name, Progress(source)))
     for _ in range(2):
         async with asyncio.TaskGroup() as executor._tasks:

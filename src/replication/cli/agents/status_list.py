@@ -94,7 +94,7 @@ def publish(
             if metrics is not None:
                 steps.append(serve_metrics(metrics, syncs.copy))
             steps.append(notify_unless_start_fails())
-            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *steps)
+            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known)), *steps)
 
     configure_logging("info", "status_list")
     with suppress(KeyboardInterrupt):

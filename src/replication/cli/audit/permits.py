@@ -245,7 +245,8 @@ async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> Asy
 
     async with client:
         recent = (await latest_calls(client, selection, count + 1)).calls if count else ()
-        if skipped := [call for call in recent if call.is_confirmed or len(client.config.endpoints) == 1][count:]:
+        has_one_voter = len({endpoint.voter_id for endpoint in client.endpoints}) == 1
+        if skipped := [call for call in recent if call.is_confirmed or has_one_voter][count:]:
             selection = replace(selection, since_ms=skipped[0].logged_ms + 1)
         # A late verdict can move a skipped call's time past `since_ms`.
         older = {(call.subject, call.outcome) for call in skipped}

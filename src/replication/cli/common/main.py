@@ -170,7 +170,7 @@ COMMANDS: Final[Commands] = {
         "verify": (".audit.verify:verify", "Verify a decision certificate or an audit log export offline."),
         "audit": (
             "",
-            """Read, export and summarize the audit log.
+            """Read, verify, export and summarize the audit log.
 
             The audit log is the replicated hash chain of all proposals, votes and decisions.
 
@@ -180,6 +180,7 @@ COMMANDS: Final[Commands] = {
             """,
         ),
         "audit log": (".audit.audit:log", "Show audit log entries."),
+        "audit verify": (".audit.audit_verify:verify", "Verify and compare every node's copy of the audit log."),
         "audit export": (".audit.audit:export", "Export the audit log as JSON Lines."),
         "audit archive": (".audit.archive:archive", "Archive the audit log, and vote to delete the archived blocks."),
         "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),

@@ -48,8 +48,8 @@ EpochOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Trusted epoch, as printed by 'acp status'. Keys that were retired before this epoch are rejected. "
-            "Default: the epoch in which the directory joined."
+            "Trusted epoch, as printed by 'acp status --epoch-pin'. Keys that were retired before this epoch are rejected. "
+            "Default: the newest epoch that is stored in the directory."
         ),
         metavar="N:DIGEST",
     ),
@@ -203,7 +203,7 @@ class ConnectionOptions:
         Literal["viewer", "operator", "admin", "executor"] | None,
         "Role of the client TLS certificate in --dir. Default: detected from the available certificates.",
     ] = None
-    endpoint: Annotated[list[str] | None, "Address of a node. Can be repeated.", "[ID=]HOST:PORT"] = None
+    endpoint: Annotated[list[str] | None, "Address of a node to try first. Can be repeated.", "[ID=]HOST:PORT"] = None
     cert: Annotated[Path | None, "Client TLS certificate (PEM)."] = None
     key: Annotated[Path | None, "Private key of the client TLS certificate (PEM)."] = None
     ca: Annotated[Path | None, "CA certificate of the cluster (PEM)."] = None
@@ -262,8 +262,6 @@ class ConnectionOptions:
         The voter is empty without --node and --node-dir. Otherwise its node is tried first. With --node-dir, the other
         nodes are called with the node's TLS certificate, which only allows reads.
         """
-        from replication.client import Endpoint
-
         config = self._resolve()
         if self.node:
             first = self._endpoint_of(self.node, config)
@@ -271,10 +269,7 @@ class ConnectionOptions:
             first = config.single()
         else:
             return config, ""
-        endpoints = config.endpoints
-        if not config.discover_voters and config.genesis is not None:
-            endpoints = tuple(Endpoint(voter.address, voter.id) for voter in config.genesis.epoch.voters)
-        others = (endpoint for endpoint in endpoints if endpoint.voter_id != first.voter_id)
+        others = (endpoint for endpoint in config.endpoints if endpoint.voter_id != first.voter_id)
         return replace(config, endpoints=(first, *others), discover_voters=True), first.voter_id
 
     def _resolve(self) -> ClientConfig:
@@ -288,7 +283,7 @@ class ConnectionOptions:
             return _node_dir_config(self.node_dir, self.endpoint or [])
         if self.directory is None and not self.endpoint and (suggestion := suggest_directory()):
             raise CallerError(f"No cluster is specified.{suggestion}")
-        return resolve(
+        config = resolve(
             directory=self.directory,
             role=self.role or "",
             endpoints=self.endpoint or (),
@@ -296,6 +291,7 @@ class ConnectionOptions:
             key=self.key,
             ca_certificate=self.ca,
         )
+        return replace(config, propose_locally=not (self.role or self.endpoint))  # Those options select TLS.
 
     def _endpoint_of(self, voter_id: str, config: ClientConfig) -> Endpoint:
         from replication.client import Client
@@ -443,7 +439,7 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
 
 
 def trusted_epoch(epoch: str, directory: Path | None, genesis: Genesis) -> str:
-    """Return the value of --epoch, or else the epoch that `acp join` saved in the directory."""
+    """Return the value of --epoch, or else the newest epoch that is stored in the directory."""
     from replication.verify.genesis_file import load_epochs
 
     return epoch or ("" if directory is None else load_epochs(directory, genesis).pins[-1])

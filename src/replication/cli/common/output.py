@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 _COLORS: Final = {"good": "green", "bad": "red", "odd": "yellow", "open": "cyan"}
 _STYLES: Final = {
     **{label: _COLORS[tone] for label, tone in TONES.items()},
-    **dict.fromkeys(("approved", "approve", "executed", "succeeded"), "green"),
-    **dict.fromkeys(("rejected", "reject", "failed"), "red"),
-    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain"), "yellow"),
+    **dict.fromkeys(("approved", "approve", "executed", "succeeded", "valid"), "green"),
+    **dict.fromkeys(("rejected", "reject", "failed", "invalid", "conflict"), "red"),
+    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain", "behind", "unreachable"), "yellow"),
     **dict.fromkeys(("pending", "open"), "cyan"),
     **dict.fromkeys(("quarantined", "terminated"), "red"),
     "restricted": "yellow",

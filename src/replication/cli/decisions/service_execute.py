@@ -54,7 +54,7 @@ def execute(
     ] = 60.0,
     endpoint: Annotated[
         list[str] | None,
-        "Address of a node. Can be repeated. Default: the addresses in the genesis file.",
+        "Address of a node to try before the current voters. Can be repeated.",
         "[ID=]HOST:PORT",
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Enable debug logging.")] = False,

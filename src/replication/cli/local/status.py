@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Annotated
 
 from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
+from replication.admin.local.local_cluster import running_pid
 from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
+from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
@@ -34,19 +37,30 @@ SURVEY_SECONDS = 2.0
 """The time in seconds to wait for a node's own status before using the status that another node reports for it."""
 
 
-def status(options: ConnectionOptions) -> CommandResult:
+def status(
+    options: ConnectionOptions,
+    epoch_pin: Annotated[
+        bool, "Print only the pin of the current epoch, which --epoch takes on a new agent host. Works with every role."
+    ] = False,
+) -> CommandResult:
     """Show the health of the cluster and of each node.
 
     The cluster is Healthy if it can rely on every voter, Degraded if it can still decide, and otherwise UNAVAILABLE.
     For each voter, the command shows the kind and the digest of its active policy, and the edits that are not active.
-    The output also includes the current epoch, which you can pass as --epoch when you set up a new agent host.
+    It also shows the process ID of each node that runs in the given directory.
+
+    If all voters that a directory knows were replaced, add --endpoint with the address of a current voter. The command
+    verifies the new voters against the genesis file, and stores them in the directory.
 
     Examples:
         acp status --dir cluster
         acp status --json
+        acp status --epoch-pin --dir sidecar --endpoint node-5=10.0.0.15:7001
     """
     # --node selects the node whose view is preferred. All nodes are still queried for their own status.
     with replace(options, node=None).open() as client:
+        if epoch_pin:
+            return _epoch_pin(client, options.node)
         statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
         if options.node is not None or not statuses:
             # Unlike a survey, a normal request retries and raises an error that explains why no node responds.
@@ -60,8 +74,8 @@ def status(options: ConnectionOptions) -> CommandResult:
             membership = client.voters(node=options.node)
             executors = membership.executors
             faulty = [voter.id for voter in membership.voters if voter.faulty]
-        epochs = _proven_epochs(client, list(statuses))
-    pin = "" if epochs is None else epochs.pins[-1]
+        pin = "" if client.config.genesis is None else _proven_pin(client, statuses)
+    pids = {voter: running_pid(socket.parents[1]) for voter, socket in client.config.sockets.items()}
     in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)
     health = assess([voter.id for voter in overview.voters], statuses, faulty)
@@ -71,6 +85,7 @@ def status(options: ConnectionOptions) -> CommandResult:
         (
             voter.id,
             voter.address,
+            pids.get(voter.id),
             versions.get(voter.id, ""),
             _describe_policy(policies.get(voter.id)),
             voter.height,
@@ -79,8 +94,8 @@ def status(options: ConnectionOptions) -> CommandResult:
         )
         for voter, assessed in zip(overview.voters, health.voters, strict=True)
     ]
-    voters = table("", ("voter", "address", "version", "policy", ">height", "head", "state"), rows)
-    document = _document(overview, versions, policies, summary)
+    voters = table("", ("voter", "address", ">pid", "version", "policy", ">height", "head", "state"), rows)
+    document = _document(overview, versions, policies, pids, summary)
     document |= {
         "shadow_agents": in_shadow,
         "epoch_pin": pin,
@@ -92,49 +107,47 @@ def status(options: ConnectionOptions) -> CommandResult:
         *_format_overview(overview, health, summary, in_shadow),
         voters,
         *_format_policy_problems(policies),
-        *_format_executors_and_epoch(pin, executors),
+        *_format_executors(executors),
     )
 
 
-def _proven_epochs(client: Client, nodes: Sequence[str]) -> EpochChain | None:
-    """Return the epochs up to the latest one for which any node has a valid proof.
+def _epoch_pin(client: Client, node: str | None) -> CommandResult:
+    """Return the result of --epoch-pin. It needs only the epoch proofs, which an enforcer may read too."""
+    voters = [endpoint.voter_id for endpoint in client.endpoints]
+    pin = _proven_pin(client, dict.fromkeys([*voters, *client.epoch(node=node).ids]))
+    return CommandResult({"epoch_pin": pin}, *filter(None, [pin]), code=0 if pin else ExitCode.VERIFICATION)
 
-    All nodes are queried because a single node could conceal that keys were retired. The result is None if there is no
-    genesis file or if the proofs conflict.
+
+def _proven_pin(client: Client, nodes: Iterable[str]) -> str:
+    """Return the pin of the latest epoch for which any node has a valid proof, or "" if the proofs conflict.
+
+    All nodes are queried because a single node could conceal that keys were retired.
     """
-    if (genesis := client.config.genesis) is None:
-        return None
-    known = client.epoch_chain().copy()
-    has_responded = False
+    known = client.epoch_chain()
     for node in nodes:
-        proven = EpochChain(genesis)
-        try:
+        proven = EpochChain(known.genesis)
+        with suppress(ReplicationError):
             client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
-        except ReplicationError:
-            continue
         try:
             known.learn(proven)
         except VerificationError as error:
             note(f"Cannot determine the current epoch: {error}.")
-            return None
-        has_responded = True
-    return known if has_responded else None
+            return ""
+    return known.pins[-1]
 
 
-def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
+def _format_executors(executors: Sequence[ExecutorInfo]) -> Iterator[str]:
     now_ms = host_time_ms()
     for executor in executors:
         activity = f"last polled {ago(executor.requested_ms, now_ms)}" if executor.requested_ms else "has never polled"
         yield f"executor {executor.id} {activity}"
-    if pin:
-        yield "To make a new agent host reject retired voter keys, start acp sidecar there with:"
-        yield f"--epoch {pin}"
 
 
 def _document(
     overview: ClusterOverview,
     versions: Mapping[str, str],
     policies: Mapping[str, PolicyInfo | None],
+    pids: Mapping[str, int | None],
     summary: Summary | None,
 ) -> dict[str, object]:
     voters = [
@@ -142,6 +155,7 @@ def _document(
             **asdict(voter),
             "version": versions.get(voter.id, ""),
             "policy": policies.get(voter.id),
+            "pid": pids.get(voter.id),
             "responded": voter.id in overview.answered,
             "signing_disabled_reason": overview.signing_disabled_reason.get(voter.id, ""),
             "suspected": overview.suspected.get(voter.id, ""),

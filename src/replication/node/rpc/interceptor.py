@@ -39,6 +39,7 @@ from google.protobuf.message import DecodeError, Message
 
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.ratelimit import RateLimiter
+from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
@@ -274,7 +275,11 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         is_counted = method != UNKNOWN_METHOD
         with self._metrics.counted(method, context, account, is_stream=stream) if is_counted else nullcontext():
             try:
-                yield self._enter(method, context, stream=stream)
+                caller = self._enter(method, context, stream=stream)
+                try:
+                    yield caller
+                finally:  # Also after an error, because a removed voter's rejection must lead to the new voters.
+                    _add_trailer(context, EPOCH_REVISION_KEY, self._voter_keys.epoch().revision.to_bytes(8))
             except grpc.aio.AbortError:
                 raise
             except Exception as error:
@@ -401,8 +406,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
     def _sign_if_challenged(self, method: str, request: bytes, response: bytes, context: Context) -> None:
         if challenge := metadata_value(context.invocation_metadata(), CHALLENGE_KEY):
-            signature = self._voter_keys.sign_response(method, challenge, request, response)
-            context.set_trailing_metadata((*(context.trailing_metadata() or ()), (SIGNATURE_KEY, signature)))
+            _add_trailer(context, SIGNATURE_KEY, self._voter_keys.sign_response(method, challenge, request, response))
 
     def _streaming(
         self, method: str, inner: Callable[[Any, Context], Any], parse: Callable[[bytes], Any] | None
@@ -520,6 +524,10 @@ def _on_call_done(context: Context, function: Callable[[], None]) -> None:
 async def _empty_handler(_request: bytes, _context: Context) -> bytes:
     """Stand in as the handler for unknown methods, which are rejected before the handler runs."""
     return b""
+
+
+def _add_trailer(context: Context, key: str, value: bytes) -> None:
+    context.set_trailing_metadata((*(context.trailing_metadata() or ()), (key, value)))
 
 
 def _is_read(method: str) -> bool:

@@ -1,0 +1,110 @@
+"""The `acp audit verify` command, which verifies and compares the nodes' copies of the audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.output import CommandResult, progress_bar, result_line, table
+from replication.client import Client
+from replication.errors import DataLossError, RemoteError, ResponseError
+from replication.verify.copies import LogCopy
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The result for one node. `entries` and `head` describe the part of its copy that was verified."""
+
+    voter: str
+    entries: int
+    head: str
+    result: Literal["valid", "behind", "unreachable", "invalid", "conflict"] = "valid"
+    first_bad_entry: int | None = None
+    detail: str = ""
+
+
+def verify(options: ConnectionOptions) -> CommandResult:
+    """Verify and compare every node's copy of the audit log.
+
+    The command fetches each copy, and checks every hash, signature and tally against the genesis file. It exits with
+    code 7 if a copy is invalid or conflicts with another. A node that is behind or unreachable does not fail the
+    command, unless no node responds.
+
+    Each node has ten minutes to send its copy, or --timeout if that is longer. To verify archived blocks, use
+    `acp verify`.
+
+    Examples:
+        acp audit verify --dir cluster
+        acp audit verify --node node-2 --json
+    """
+    with Client(options.cluster_config()[0], rounds=1, timeout_seconds=options.timeout) as client:
+        claimed, errors = _read_sizes(client, options.node)
+        copies = {voter: LogCopy() for voter in _voters(client, options.node)}
+        for voter in (voter for voter in copies if voter in claimed):
+            try:
+                _fetch(client, voter, copies[voter], claimed[voter])
+            except (RemoteError, ResponseError) as error:
+                errors[voter] = error
+    # The log grows while the copies are fetched, so a node is behind only if it lacks entries from before the start.
+    expected = max(min(copy.size, claimed.get(voter, 0)) for voter, copy in copies.items())
+    reports = [_report(voter, copies, errors.get(voter), expected) for voter in copies]
+    if all(report.result == "unreachable" for report in reports):
+        raise errors[reports[-1].voter]
+    is_valid = all(report.first_bad_entry is None for report in reports)
+    count = sum(report.result in ("valid", "behind") for report in reports)
+    conclusion = f"{count} of {len(reports)} copies of the audit log are valid"
+    rows = ((item.voter, item.entries or "", item.head[:12], item.result, item.detail) for item in reports)
+    return CommandResult(
+        {"valid": is_valid, "nodes": reports},
+        table("", ("voter", ">entries", "head", "result", "detail"), rows),
+        result_line(f"{conclusion}, and none conflicts." if is_valid else f"Verification FAILED. {conclusion}."),
+        code=ExitCode.OK if is_valid else ExitCode.VERIFICATION,
+    )
+
+
+def _voters(client: Client, only: str | None) -> tuple[str, ...]:
+    return (only,) if only else tuple(client.epoch_chain().latest.ids)
+
+
+def _read_sizes(client: Client, only: str | None) -> tuple[dict[str, int], dict[str, Exception]]:
+    """Return the number of entries that each node claims to have, and the error of each node that does not respond."""
+    sizes: dict[str, int] = {}
+    errors: dict[str, Exception] = {}
+    # A response can reveal new voters, which are then asked too.
+    while voter := next((name for name in _voters(client, only) if name not in sizes and name not in errors), None):
+        try:
+            sizes[voter] = client.audit_head(node=voter).audit_size
+        except (RemoteError, ResponseError) as error:
+            errors[voter] = error
+    return sizes, errors
+
+
+def _fetch(client: Client, voter: str, copy: LogCopy, claimed_size: int) -> None:
+    with progress_bar(f"Verifying {voter}") as show:
+        lines = (line.encode() for line in client.export_chain(node=voter))
+        copy.verify(lines, client.epoch_chain(), lambda size: show(size, max(size, claimed_size)))
+
+
+def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, expected_size: int) -> NodeReport:
+    copy = copies[voter]
+    report = NodeReport(voter, copy.size, copy.head)
+    conflicts = {name: entry for name, other in copies.items() if (entry := copy.first_conflict(other)) is not None}
+    if conflicts:
+        first = min(conflicts.values())
+        detail = f"The first entry that differs is {first}. The copy conflicts with {', '.join(conflicts)}."
+        return replace(report, result="conflict", first_bad_entry=first, detail=detail)
+    if copy.problem:
+        first = copy.first_bad_entry(copies.values())
+        detail = f"The first bad entry is {first} ({copy.problem})."
+        return replace(report, result="invalid", first_bad_entry=first, detail=detail)
+    if isinstance(error, DataLossError):
+        detail = f"The node cannot read entry {copy.size} or a later entry: {error}"
+        return replace(report, result="invalid", first_bad_entry=copy.size, detail=detail)
+    if error is not None:
+        return replace(report, result="unreachable", detail=str(error))
+    if copy.size < expected_size:
+        return replace(report, result="behind", detail=f"The copy is valid, but another has {expected_size} entries.")
+    return report
