@@ -17,6 +17,7 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -25,12 +26,16 @@ from tests.support.environment import require_programs
 
 pytestmark = pytest.mark.cluster
 
-PAGES = [ROOT / "README.md", *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
+README = ROOT / "README.md"
+CLUSTER = DOCS / "get-started/cluster.md"
+"""tests/system/test_cluster_tutorial.py runs this page, so that CI does."""
+
+PAGES = [README, *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
 
 CHECKPOINT = "=== end of the expected output ==="
 PRELUDE = r"""
-trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
+trap 'kill $(jobs -p) 2>/dev/null; wait; [ -z "$ACP_DIR" ] || acp down' EXIT
 expect() { [ $? = "$1" ] || { echo "FAILED: $2"; exit 99; }; }
 retry() { for _ in $(seq 100); do "${@:2}"; [ $? = "$1" ] && return; sleep 0.2; done; return 1; }
 printed() { until grep -qs "$1" "$2"; do kill -0 $! || { cat "$2"; return 1; }; sleep 0.2; done; cat "$2"; }
@@ -38,10 +43,10 @@ stop_dev() { [ -z "$dev" ] || { kill "$dev"; wait "$dev"; rm dev.log; }; }
 """
 
 
-def shell_script(page: Path) -> str:
-    """Return one shell script that runs every runnable block of a page."""
+def shell_script(page: Path, count: int | None = None) -> str:
+    """Return one shell script that runs every runnable block of a page, or those among its first `count` blocks."""
     lines = [PRELUDE]
-    for language, code in code_blocks(page):
+    for language, code in islice(code_blocks(page), count):
         if file_name := re.match(r"# ([\w-]+\.\w+)\n", code) or re.search(r'title="(.+)"', language):
             lines.append(f"cat > {file_name[1]} <<'END'\n{code}END")
         elif language == "python":
@@ -72,9 +77,19 @@ def matches(expected: str, output: str) -> bool:
     return re.search(pattern, " ".join(output.split())) is not None
 
 
-@pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
+@pytest.mark.parametrize("page", [page for page in TUTORIALS if page != CLUSTER], ids=page_id)
 @pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
+    follow_tutorial(page, tmp_path)
+
+
+def test_readme_vote_runs_and_prints_documented_output(tmp_path: Path) -> None:
+    languages = [language for language, _ in code_blocks(README)]
+    follow_tutorial(README, tmp_path, languages.index("text") + 1)
+
+
+def follow_tutorial(page: Path, tmp_path: Path, count: int | None = None) -> None:
+    """Run a page's blocks, or the first `count` of them, in a directory, and compare their output with the page."""
     if "grpcurl " in shell_script(page):
         require_programs("grpcurl")
     for name in ("deploy", "proto", "src"):
@@ -82,13 +97,13 @@ def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) 
     log = tmp_path / "output.log"
     try:
         with log.open("w") as file:
-            command = ["bash", "-c", shell_script(page)]
+            command = ["bash", "-c", shell_script(page, count)]
             result = subprocess.run(command, cwd=tmp_path, stdout=file, stderr=file, check=False)
     finally:
         subprocess.run(["acp", "down", "--dir", "demo"], cwd=tmp_path, capture_output=True, check=False)
     output = log.read_text(encoding="utf-8")
     assert result.returncode == 0, output
-    expected_outputs = [code for language, code in code_blocks(page) if language == "text"]
+    expected_outputs = [code for language, code in islice(code_blocks(page), count) if language == "text"]
     for expected, actual in zip(expected_outputs, output.split(CHECKPOINT)[:-1], strict=True):
         assert matches(expected, actual), f"Expected:\n{expected}\nActual:\n{actual}"
 
@@ -98,7 +113,7 @@ def test_tutorial_output_comparison_detects_different_text() -> None:
     assert not matches("agent-7 is quarantined ...", "agent-7 is active")
 
 
-@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "index.md"], ids=page_id)
+@pytest.mark.parametrize("page", [README, DOCS / "index.md"], ids=page_id)
 def test_overview_shows_only_commands_that_a_tutorial_runs(page: Path) -> None:
     def commands(source: Path, kind: str) -> set[str]:
         script = "".join(code for language, code in code_blocks(source) if language == kind)

@@ -14,6 +14,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 
 from acp_harness.bench import measure
+from replication._util.limits import LOCAL_OPERATOR
 from replication.admin.enrollment.provision import DEFAULT_RULES, configure
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.client import Client, ClientConfig, call_id
@@ -243,3 +244,19 @@ def test_decisions_from_concurrent_clients_reach_every_node(approving_cluster: C
     with approving_cluster.client() as client:
         lines = (f"{line}\n".encode() for line in client.export_chain(node="node-2"))
         assert verify_export(lines, approving_cluster.genesis).decisions["approved"] >= len(decisions)
+
+
+def test_status_shows_the_process_of_each_local_node(manual_cluster: Cluster) -> None:
+    expected = {voter: manual_cluster.pid(voter) for voter in manual_cluster.ids}
+    assert {voter["id"]: voter["pid"] for voter in manual_cluster.acp("status", "--json").json["voters"]} == expected
+    assert f" {expected['node-1']} " in manual_cluster.acp("status").out
+
+
+@pytest.mark.parametrize(("options", "proposer"), [((), LOCAL_OPERATOR), (("--role", "operator"), "operator")])
+def test_proposal_has_the_name_of_the_vote_unless_a_role_is_selected(
+    manual_cluster: Cluster, options: tuple[str, ...], proposer: str
+) -> None:
+    created = manual_cluster.acp("propose", "escalate", "agent-7", "--json", *options).json
+    assert manual_cluster.acp("vote", created["id"], "approve", "--node", created["proposer_id"]).code == 0
+    voted = manual_cluster.acp("show", created["id"], "--node", created["proposer_id"], "--json").json
+    assert (voted["requested_by"], voted["votes"][0]["requested_by"]) == (proposer, LOCAL_OPERATOR)

@@ -316,16 +316,8 @@ def test_approved_voter_that_never_joins_does_not_raise_quorum(growing: GrowingC
     )
 
 
-def list_exits_with(code: int, cluster: Cluster, node: str) -> bool:
-    return cluster.acp("proposal", "list", "--node", node).code == code
-
-
 @pytest.mark.slow
-def test_long_running_client_keeps_working_after_all_voters_are_replaced(
-    growing: GrowingCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A running client discovers each new voter, but a new client with only the genesis file can reach no node."""
-    monkeypatch.setattr("replication.client.transport.VOTER_REFRESH_SECONDS", 0.0)
+def test_long_running_client_keeps_working_after_all_voters_are_replaced(growing: GrowingCluster) -> None:
     cluster = growing.cluster
     cluster.settle()
     first = cluster.ids
@@ -343,11 +335,9 @@ def test_long_running_client_keeps_working_after_all_voters_are_replaced(
             )
             assert decided.decision is Decision.APPROVED
             assert client.endpoint_of(new).address == growing.endpoints[new]
-            expected = ExitCode.OK if old != first[-1] else ExitCode.USAGE
-            until(partial(list_exits_with, expected, cluster, new))  # The new voter is not in the genesis file.
+            assert cluster.acp("proposal", "list", "--node", new).code == ExitCode.OK
         growing.settle(*growing.endpoints)
         assert client.get_proposal(decided.id, node="node-8").id == decided.id
         until(lambda: client.survey().keys() == growing.endpoints.keys())
-    with Client(ClientConfig.from_directory(cluster.directory), rounds=1) as late, pytest.raises(RemoteError):
-        late.summary()
-    assert cluster.acp("proposal", "list", "--endpoint", f"node-8={growing.endpoints['node-8']}").code == ExitCode.OK
+    with Client(ClientConfig.from_directory(cluster.directory), rounds=1) as restarted:
+        assert restarted.status().node_id in growing.endpoints

@@ -4,7 +4,7 @@ isort:skip_file
 The audit log, and the proofs that let a caller distrust the node.
 
 Operators and auditors call this service to read, export and archive the audit log. Gates and enforcement points
-call it to keep their verified copies of the status list current.
+call it to keep their verified copies of the status list current. Every client calls it to follow the voters.
 
 common.proto has the conventions of the API.
 """

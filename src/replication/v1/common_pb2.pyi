@@ -21,6 +21,8 @@ Conventions:
 - Enum fields must be set. The UNSPECIFIED value and unknown values are rejected.
 - Every unary call requires a deadline.
 - Errors include a `google.rpc.ErrorInfo` with a stable error code in `reason`.
+- The trailing metadata `acp-epoch-revision-bin` has the number of the node's epoch proofs. If it has grown, call
+  `ListEpochs` to learn the current voters.
 
 A response is the report of a single node, which may be faulty. Verify the decision certificate before you act on a
 decision. The signed formats that appear in `bytes` fields are specified in records.md.

@@ -115,6 +115,12 @@ def test_status_reports_latest_epoch_despite_withheld_epoch_proofs(
     assert acp("status", "--json").json["epoch_pin"].startswith("1:")
 
 
+def test_status_prints_the_epoch_pin_only_on_request(acp: Run, fake: FakeCluster) -> None:
+    pin = f"0:{fake.genesis.cluster}"
+    assert pin not in acp("status").out
+    assert acp("status", "--epoch-pin").out == f"{pin}\n"
+
+
 def test_status_with_node_option_reports_that_node(acp: Run) -> None:
     assert acp("status", "--json", "--node", "node-3").json["node_id"] == "node-3"
     assert acp("status", "--node", "node-9").code == ExitCode.USAGE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -163,13 +163,14 @@ def test_sync_that_cannot_store_warns_once_and_changes_nothing(
     file = fake.directory / EPOCHS_FILE
     known = load(fake)
     known.chain.learn(remove(fake, "node-1", "node-2"))
-    {
+    obstacles: dict[str, Callable[[], object]] = {
         "new cluster": lambda: file.with_name("genesis.json").write_bytes(Recorder().genesis.raw),
         "deleted": lambda: shutil.rmtree(fake.directory),
         "conflicting history": lambda: file.write_bytes(remove(fake, "node-3").text),
         "damaged file": lambda: file.write_bytes(b"{"),
         "full disk": lambda: monkeypatch.setattr(epochs, "atomic_write", fail),
-    }[obstacle]()
+    }
+    obstacles[obstacle]()
     before = file.exists() and file.read_bytes()
     assert known.sync().latest.ids == known.sync().latest.ids == ALL[2:]
     assert (file.exists() and file.read_bytes()) == before

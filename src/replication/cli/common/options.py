@@ -48,8 +48,8 @@ EpochOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Trusted epoch, as printed by 'acp status --epoch-pin'. Keys that were retired before this epoch are rejected. "
-            "Default: the newest epoch that is stored in the directory."
+            "Trusted epoch, as printed by 'acp status --epoch-pin'. Keys that were retired before this epoch are "
+            "rejected. Default: the newest epoch that is stored in the directory."
         ),
         metavar="N:DIGEST",
     ),
