@@ -322,7 +322,7 @@ def _problems(result: RunResult) -> list[str]:
 def _count_injections(results: Sequence[RunResult]) -> dict[str, Counter[str]]:
     """Count, for each fault kind, the affected nodes across all runs and how many were targeted as coordinator."""
     counts = defaultdict[str, Counter[str]](Counter)
-    for log in (log for result in results for log in result.faults if log.took_effect):
+    for log in (log for result in results for log in result.faults if log.took_effect and log.voters):
         counts[log.fault.kind]["nodes"] += len(log.voters)
         counts[log.fault.kind]["coordinators"] += bool({"coordinator", "all"} & set(log.fault.targets))
     return dict(sorted(counts.items()))

@@ -14,7 +14,14 @@ import msgspec
 from msgspec import Struct, structs
 from msgspec import inspect as types
 
-from acp_harness.faults import cluster_faults, network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults import (
+    cluster_faults,
+    membership_faults,
+    network_faults,
+    node_faults,
+    process_faults,
+    storage_faults,
+)
 from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.checks import CHECKS
 from acp_harness.faults.fault import Fault, Requirement
@@ -42,6 +49,7 @@ FAULT_SECTIONS = {
     "Storage faults": storage_faults,
     "Faults inside a node": node_faults,
     "Faults of the whole cluster": cluster_faults,
+    "Membership changes": membership_faults,
 }
 ATTACK_NAMES: tuple[str, ...] = get_args(node_faults.AttackName)
 

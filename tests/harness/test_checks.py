@@ -283,6 +283,13 @@ def test_equivocation_check_detects_conflicting_signed_messages_from_one_voter(
     )
 
 
+def test_equivocation_check_covers_voter_that_joined_later(run: ScenarioRun) -> None:
+    prepare = statements(run)["prepare"]
+    run.send_statements("m2", prepare, replace(prepare, block="f" * 64))
+    sent = run.run_data().sent_statements["m2"]
+    assert "m9 " in violations_of(check_no_equivocation, run.run_data(sent_statements={"m9": sent}))
+
+
 def test_equivocation_check_works_without_recorded_messages(run: ScenarioRun) -> None:
     result = check_no_equivocation(run.run_data(sent_statements={"m1": None}))
     assert result.status is Status.PASSED

@@ -53,6 +53,15 @@ class SlowToHeal(StubFault):
     """A separate fault kind, used for faults that heal slowly."""
 
 
+class SlowToInject(StubFault):
+    """A fault that takes effect at the end of a slow injection."""
+
+    async def inject(self) -> None:
+        await asyncio.sleep(0.3)
+        await super().inject()
+        await self.observe()
+
+
 IMMEDIATE = StubFault(target="coordinator")
 SLOW_TO_SHOW = SlowToShow(effect_delay_seconds=0.6)
 NEVER_SHOWS = StubFault(effect_delay_seconds=1000.0)
@@ -147,6 +156,12 @@ def test_fault_waits_until_earlier_faults_are_healed(tmp_path: Path) -> None:
     assert later_log.began_ms is not None
     assert overlapping_log.began_ms < first_log.ended_ms <= later_log.began_ms
     assert duration_ms(later_log) >= 200
+
+
+def test_fault_waits_until_earlier_permanent_fault_is_injected(tmp_path: Path) -> None:
+    permanent = replace(PLANNED, fault=SlowToInject(permanent=True), end_ms=None)
+    permanent_log, later_log = run_schedule(tmp_path, permanent, replace(PLANNED, number=2, start_ms=100))
+    assert permanent_log.effects[0].at_ms <= (later_log.began_ms or 0)
 
 
 def test_random_faults_respect_max_concurrent(tmp_path: Path) -> None:

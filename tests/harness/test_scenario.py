@@ -35,6 +35,7 @@ from replication.errors import OperatorError
 VOTERS = tuple(f"node-{number}" for number in range(1, 8))
 HEAD = 'name = "a-scenario"\ngroup = "process"\ndescription = "What it shows."\n'
 KILL = '[[faults]]\nkind = "kill"\n'
+ADD = '[[faults]]\nkind = "add-voters"\n'
 FULL = (
     HEAD
     + """
@@ -113,6 +114,12 @@ def test_parse_scenario_with_every_table_returns_all_settings() -> None:
         (HEAD + '[cluster]\npolicy = "perhaps"\n' + KILL, "`cluster.policy`"),
         (HEAD + "[cluster]\ntiming = { idle_timeout = 5 }\n" + KILL, "cluster.timing.idle_timeout"),
         (HEAD + "[cluster]\ntiming = { idle_timeout_ms = 1 }\n" + KILL, "idle_timeout_ms = 1 is out of range"),
+        (HEAD + "[cluster]\nrules = { max_clock_skew = 500 }\n" + KILL, 'did you mean "max_clock_skew_ms"?'),
+        (HEAD + "[cluster]\nrules = { max_status_list_age_ms = 1 }\n" + KILL, "cluster.rules: max_status_list_age_ms"),
+        (HEAD + ADD + '[[faults]]\nkind = "latency"\n', "the voters cannot change"),
+        (HEAD + ADD + '[[faults]]\nkind = "lose-cluster"\n', "the voters cannot change"),
+        (HEAD + "[cluster]\nnamespaces = true\n" + ADD, "the voters cannot change"),
+        (HEAD + '[random]\n[[random.faults]]\nkind = "replace-voters"\n', "only one at a time"),
         (HEAD + "[workload]\nduration_seconds = -1\n" + KILL, "`workload.duration_seconds`"),
         (HEAD + "[[faults]]\nstart_seconds = 1\n", "missing required field `kind`"),
         (HEAD + '[[faults]]\nkind = "kil"\n', 'did you mean "kill"?'),

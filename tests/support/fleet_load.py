@@ -188,7 +188,7 @@ async def running_fleet(directory: Path, sidecars: int, **settings: Any) -> Asyn
         cluster.local.start()  # `Cluster.start` uses the tests' fork server, which changes a node's memory.
         await asyncio.to_thread(cluster.wait_until_ready)
         admin = await stack.enter_async_context(AsyncClient.from_directory(cluster.directory, "admin"))
-        workload = Workload(admin.config, WorkloadSettings(), 0, now_ms, is_manual=True)
+        workload = Workload(lambda _name: admin.config, WorkloadSettings(), 0, now_ms, is_manual=True)
         hosts = [Host(cluster, f"sidecar-{number + 1}", Operators(admin, workload)) for number in range(sidecars)]
         for host in hosts:
             host.start()

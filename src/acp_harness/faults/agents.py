@@ -150,8 +150,7 @@ class Agents:
         problems = dict.fromkeys(("permits", "reviews", "holds", "governance"), "")
         for plan, probe in probes.items():
             if not probe.done():
-                problem = f"no call completed the plan {plan} within {seconds:.0f} s{self._last_response(plan)}"
-                problems[_SERVICES.get(plan, "reviews")] = problem
+                problems[_SERVICES.get(plan, "reviews")] = self._describe_timeout(plan, seconds)
         if CallPlan.ALLOW not in probes:  # Only a review can lead to a permit.
             problems["permits"] = problems["permits"] or problems["reviews"]
         for error in await self.abandon():
@@ -161,6 +160,14 @@ class Agents:
         except TimeoutError:
             problems["governance"] = f"a change of the voting rules was not in force within {seconds:.0f} s"
         return problems
+
+    async def test_plan(self, plan: CallPlan, seconds: float) -> str:
+        """Complete one new call for a plan while the agents keep working. Return the problem, or an empty string."""
+        try:
+            await asyncio.wait_for(self._complete(plan), seconds)
+        except TimeoutError:
+            return self._describe_timeout(plan, seconds)
+        return ""
 
     async def abandon(self) -> list[Exception]:
         """Cancel all calls, and return the exceptions of the agents that had failed."""
@@ -204,9 +211,10 @@ class Agents:
     def _verdicts_for(self, plan: CallPlan) -> list[VerdictValue]:
         return [verdict for verdict in _VERDICTS.get(plan, _VERDICTS_FOR_REVIEW) if verdict in self._positions]
 
-    def _last_response(self, plan: CallPlan) -> str:
+    def _describe_timeout(self, plan: CallPlan, seconds: float) -> str:
         steps = [step for record in self.records if record.plan is plan for step in record.steps]
-        return f" (last event: {steps[-1].detail or steps[-1].event})" if steps else ""
+        last_event = f" (last event: {steps[-1].detail or steps[-1].event})" if steps else ""
+        return f"no call completed the plan {plan} within {seconds:.0f} s{last_event}"
 
     async def _complete(self, plan: CallPlan) -> None:
         """Make new calls until one completes the plan, or runs against the plan, which the checks then report."""

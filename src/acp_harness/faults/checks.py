@@ -165,6 +165,11 @@ class RunData:
         """The longest audit log export, or an empty export if no node responded."""
         return max(self.exports.values(), key=lambda export: len(export.blocks), default=AuditLogExport())
 
+    @cached_property
+    def voters(self) -> list[str]:
+        """The first voters, followed by the nodes that faults have added."""
+        return list(dict.fromkeys((*self.genesis.epoch.ids, *self.sent_statements)))
+
     def successful(self, *kinds: str) -> list[Operation]:
         """Return the successful operations of the given kinds."""
         return [item for item in self.operations if item.is_ok and item.kind in kinds]
@@ -462,7 +467,7 @@ def _regressed_decisions(reads: list[Operation]) -> Iterator[str]:
 @check("no-equivocation", "No correct voter signs two conflicting statements.")
 def check_no_equivocation(run_data: RunData) -> Findings:
     count = 0
-    correct_voters = [voter for voter in run_data.genesis.epoch.ids if voter not in run_data.byzantine_voters]
+    correct_voters = [voter for voter in run_data.voters if voter not in run_data.byzantine_voters]
     for voter in correct_voters:
         history = StatementHistory()
         voted = dict[tuple[str, int, int], str]()
@@ -637,7 +642,7 @@ def check_view_changes(run_data: RunData) -> Findings:
 @check("process-behavior", "Nodes exit only if a fault allows it, and react to each fault as required.")
 def check_processes(run_data: RunData) -> Findings:
     yield from (*run_data.unexpected_exits, *run_data.node_violations)
-    return run_data.genesis.epoch.n, "nodes"
+    return len(run_data.voters), "nodes"
 
 
 def _longest_stall(times: list[float], until_ms: float, host_pauses: Sequence[tuple[float, float]]) -> float:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import time
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -18,13 +19,17 @@ from typing import Any, Final
 from msgspec import Struct
 
 from acp_harness.bugs import Bug, inject
+from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import POLL_SECONDS, NodeUnderTest
+from acp_harness.faults.operators import Operators
 from acp_harness.faults.proxy import CLIENTS, Links
 from acp_harness.faults.settings import ClusterSettings
 from acp_harness.faults.volumes import volume
+from acp_harness.faults.workload import Workload
 from agent_consensus import Gate
+from agent_consensus.errors import did_you_mean
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.local_cluster import ACP, with_log
@@ -34,6 +39,7 @@ from replication.crypto.pki import key_digest
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.setup.config import read_config, write_config
 from replication.policy.settings import PolicySettings
+from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.genesis_file import load_genesis
@@ -93,7 +99,8 @@ class ClusterUnderTest:
 
     directory: Path
     genesis: Genesis
-    nodes: Mapping[str, NodeUnderTest]
+    nodes: dict[str, NodeUnderTest]
+    """All nodes of the run, including those whose voters were replaced."""
     observer: AsyncClient
     """A read-only client that bypasses the proxies."""
     links: Links
@@ -115,16 +122,44 @@ class ClusterUnderTest:
     """The start and end, in milliseconds, of each pause of the whole machine. Pauses do not count as cluster stalls."""
     log_event: Callable[[str], None] = lambda _text: None
     """The callback that receives a line of text for each event of the run."""
+    epoch: Epoch = field(init=False)
+    """The epoch of the latest membership change, or else the first epoch."""
+    prepare_node: Callable[[str], NodeUnderTest] = field(init=False)
+    """The function that configures an enrolled node, and adds its process to `nodes` without starting it."""
+    connections: AsyncExitStack = field(default_factory=AsyncExitStack)
+    """The harness's own clients. A superseded client stays open, because calls may still be using it."""
+    workload: Workload = field(init=False)
+    operators: Operators = field(init=False)
+    test_plan: Callable[[CallPlan, float], Awaitable[str]] = field(init=False)
+    """The agents' `Agents.test_plan`."""
     _last_state: ClusterState | None = None
+
+    def __post_init__(self) -> None:
+        self.epoch = self.genesis.epoch
 
     @property
     def voters(self) -> tuple[str, ...]:
-        return self.genesis.epoch.ids
+        return self.epoch.ids
 
-    @property
-    def operator(self) -> ClientConfig:
-        """The client configuration of the workload, which connects through the proxies if there are any."""
-        config = ClientConfig.from_directory(self.directory, "operator")
+    def own_config(self, role: str) -> ClientConfig:
+        """Return the configuration of one of the harness's own clients, which is given the current voters."""
+        endpoints = tuple(Endpoint(voter.address, voter.id) for voter in self.epoch.voters)
+        return replace(ClientConfig.from_directory(self.directory, role), endpoints=endpoints)
+
+    async def connect(self, role: str, **options: Any) -> AsyncClient:
+        """Return a client with `own_config` that stays open until the run ends. `options` are for `AsyncClient`."""
+        return await self.connections.enter_async_context(AsyncClient(self.own_config(role), **options))
+
+    async def follow(self, epoch: Epoch) -> None:
+        """Direct the observer and the operators to the voters of a new epoch. The clients under test get no address."""
+        self.epoch = epoch
+        self.observer = await self.connect("viewer")
+        self.operators.client = await self.connect("admin", timeout_seconds=self.workload.timeout_seconds)
+        self.workload.set_voters(replace(self.own_config("operator"), sockets={}))
+
+    def workload_config(self, name: str) -> ClientConfig:
+        """Load the configuration of one of the workload's clients. It uses the proxies if there are any."""
+        config = ClientConfig.from_directory(_client_directory(self.directory, name, "operator"))
         proxied = tuple(Endpoint(address, voter) for voter, address in self.links.peers_of(CLIENTS).items())
         return replace(config, endpoints=proxied or config.endpoints, sockets={})
 
@@ -224,8 +259,33 @@ def provision(settings: ClusterSettings, cluster_dir: Path, policy: PolicySettin
         hosts=Namespaces.hosts(settings.nodes) if settings.namespaces else (),
         base_port=PORT if settings.namespaces else None,
         policy=policy,
-        rules=RULES,
+        rules=voting_rules(settings),
     )
+
+
+def voting_rules(settings: ClusterSettings) -> ClusterRules:
+    """Return the voting rules of a scenario's cluster, raising ValueError if an override is invalid."""
+    known = [rule.name for rule in fields(RULES) if type(getattr(RULES, rule.name)) is int]
+    for name in settings.rules:
+        if name not in known:
+            raise ValueError(f"unknown key {name!r:.60}; {did_you_mean(name, known)}")
+    overrides: dict[str, Any] = settings.rules
+    return replace(RULES, **overrides)
+
+
+def _client_directory(cluster_dir: Path, name: str, role: str) -> Path:
+    """Return the directory of a client under test, and create it on first use.
+
+    Clients store the newest epoch in their directory. In a shared directory, one client would learn the new voters
+    for all others.
+    """
+    directory = cluster_dir / "hosts" / name
+    if not directory.exists():
+        for path in (directory.parent, directory, directory / "ca", directory / "clients"):
+            path.mkdir(mode=0o700, exist_ok=True)
+        for file in ("genesis.json", "ca/ca.crt", f"clients/{role}.crt", f"clients/{role}.key"):
+            shutil.copy(cluster_dir / file, directory / file)
+    return directory
 
 
 @asynccontextmanager
@@ -238,6 +298,7 @@ async def running(
     proxies: bool,
     instrumented: bool,
     volumes: bool,
+    new_nodes: bool,
 ) -> AsyncIterator[ClusterUnderTest]:
     """Start the nodes and the sidecar of the cluster in `directory`/cluster, and stop them when the context exits.
 
@@ -249,6 +310,8 @@ async def running(
         proxies: Whether to route all connections through TCP proxies.
         instrumented: Whether a fault needs the hooks inside the node processes.
         volumes: Whether each node's data gets a volume of its own.
+        new_nodes: Whether the voters will change. The sidecar then gets a directory of its own. Otherwise it uses the
+            cluster directory, where `acp doctor` and a recovery read its files.
 
     Raises:
         OperatorError: The cluster could not be started.
@@ -272,17 +335,26 @@ async def running(
             (cluster_dir / name).mkdir(exist_ok=True)
             return NodeUnderTest(name, cluster_dir / name, networks.command(name, command), control_dir, environment)
 
-        nodes = {}
-        for voter in genesis.epoch.ids:
+        nodes: dict[str, NodeUnderTest] = {}
+        mounts = stack.enter_context(ExitStack())  # The volume of a later node must also outlast its process.
+
+        def prepare_node(voter: str) -> NodeUnderTest:
             _configure(cluster_dir / voter, settings, links.peers_of(voter))
             nodes[voter] = process(voter, "node", "run", "--node-dir", str((cluster_dir / voter).resolve()))
             if volumes:
-                stack.enter_context(volume(nodes[voter].node_dir.data))
+                mounts.enter_context(volume(nodes[voter].node_dir.data))
+            return nodes[voter]
+
+        for voter in genesis.epoch.ids:
+            prepare_node(voter)
         # The path of the run directory can be too long for a socket.
         address = f"unix:{stack.enter_context(TemporaryDirectory(prefix='acp-'))}/sidecar.sock"
-        sidecar = process("sidecar", "sidecar", "--dir", str(cluster_dir.resolve()), "--listen", address, "--agent=*")
+        sidecar_dir = _client_directory(cluster_dir, "sidecar", "enforcer") if new_nodes else cluster_dir
+        sidecar = process("sidecar", "sidecar", "--dir", str(sidecar_dir.resolve()), "--listen", address, "--agent=*")
         cluster = ClusterUnderTest(cluster_dir, genesis, nodes, observer, links, networks, sidecar, address)
-        stack.push_async_callback(_stop_all, cluster.processes)
+        cluster.prepare_node = prepare_node
+        stack.push_async_callback(lambda: _stop_all(cluster.processes))
+        await stack.enter_async_context(cluster.connections)
         await _start(cluster)
         yield cluster
 

@@ -24,7 +24,7 @@ from acp_harness.faults.outcome import (
 )
 from acp_harness.faults.workload import Workload, decision_times
 from agent_consensus import PermitClient
-from replication.client import AsyncClient, ClientConfig, merge
+from replication.client import AsyncClient, merge
 from replication.errors import RemoteError, ResponseError, VerificationError
 
 TICK_SECONDS: Final = 0.1
@@ -54,10 +54,15 @@ class ClusterRun:
             plan.schedule, cluster, plan.seed, scenario.random.max_concurrent if scenario.random else 1
         )
         self.workload = Workload(
-            cluster.operator, scenario.workload, plan.seed, cluster.now_ms, is_manual=not inputs.approves_proposals
+            cluster.workload_config,
+            scenario.workload,
+            plan.seed,
+            cluster.now_ms,
+            is_manual=not inputs.approves_proposals,
         )
         self.operators = Operators(admin, self.workload)
         self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs, cluster.now_ms)
+        cluster.workload, cluster.operators, cluster.test_plan = self.workload, self.operators, self.agents.test_plan
         self.services: dict[str, str] = {}
         self._healed_ms = 0.0
         self._converged_ms: float | None = None
@@ -66,6 +71,7 @@ class ClusterRun:
         """Run the fault phase under load, heal the cluster, wait for it to recover, and test its services."""
         cluster = self.cluster
         settings = self.plan.scenario.workload
+        self.workload.set_voters(cluster.workload_config("voters"))
         self.workload.start()
         self.agents.start(settings.agents, self.plan.seed)
         self.injector.start()
@@ -143,20 +149,17 @@ async def cluster_run(
     scenario = plan.scenario
     progress(f"starting {scenario.cluster.nodes} nodes", transient=True)
     requirements = {fault.requires for fault in scenario.all_faults}
-    async with (
-        running(
-            scenario.cluster,
-            directory,
-            plan.seed,
-            find_bug(plan.bug) if plan.bug else None,
-            proxies=Requirement.PROXIES in requirements,
-            instrumented=Requirement.INSTRUMENTATION in requirements,
-            volumes=Requirement.VOLUMES in requirements,
-        ) as cluster,
-        AsyncClient.from_directory(
-            cluster.directory, "admin", timeout_seconds=scenario.workload.timeout_seconds
-        ) as admin,
-    ):
+    async with running(
+        scenario.cluster,
+        directory,
+        plan.seed,
+        find_bug(plan.bug) if plan.bug else None,
+        proxies=Requirement.PROXIES in requirements,
+        instrumented=Requirement.INSTRUMENTATION in requirements,
+        volumes=Requirement.VOLUMES in requirements,
+        new_nodes=Requirement.NEW_NODES in requirements,
+    ) as cluster:
+        admin = await cluster.connect("admin", timeout_seconds=scenario.workload.timeout_seconds)
         cluster.log_event = lambda text: progress(f"  {cluster.now_ms() / 1000:7.2f} s  {text}")
         cluster.began = began or cluster.began
         run = ClusterRun(plan, inputs, cluster, admin)
@@ -207,9 +210,7 @@ async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], exp
     archived = AuditLogExport(tuple(line for file in cluster.archives for line in file.read_bytes().splitlines(True)))
     export_dir.mkdir(exist_ok=True)
     # Without a genesis file the client does not verify responses, which leaves verification to the checks.
-    async with AsyncClient(
-        replace(ClientConfig.from_directory(cluster.directory, "viewer"), genesis=None), rounds=2
-    ) as client:
+    async with AsyncClient(replace(cluster.own_config("viewer"), genesis=None), rounds=2) as client:
         for voter in voters:
             try:
                 lines = client.export_chain(node=voter, timeout_seconds=EXPORT_SECONDS)

@@ -38,6 +38,8 @@ class Requirement(StrEnum):
     """Hooks inside the node process. Set up automatically."""
     VOLUMES = "volumes"
     """A tmpfs for each node's data, in a Linux mount namespace. Set up automatically."""
+    NEW_NODES = "new nodes"
+    """Nodes that start during the run. Incompatible with proxies, `cluster.namespaces` and `lose-cluster`."""
 
 
 class Effect(Struct, frozen=True):
@@ -67,7 +69,7 @@ class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_fie
     """The earliest start of the fault, in seconds since the workload started.
 
     If other faults are scheduled to end before this time, the fault waits until they are healed and their nodes have
-    restarted.
+    restarted. It also waits until earlier permanent faults are injected.
     """
     duration_seconds: Duration | None = None
     """The minimum duration of the fault, in seconds. If omitted, the fault lasts until the end of the fault phase.

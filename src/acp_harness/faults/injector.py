@@ -33,6 +33,7 @@ class FaultInjector:
         self._time_is_up = False
         self._healing = False
         self._tasks: list[asyncio.Task[None]] = []
+        self._injected = {log.number: asyncio.Event() for log in logs}
         self._first_heights: dict[tuple[int, int], int] = {}
         """The block height at which each (epoch, view) was first observed."""
 
@@ -71,13 +72,16 @@ class FaultInjector:
             return
         rng = random.Random(f"fault {self._seed} {log.number}")
         before = await cluster.current_state()
-        log.voters = resolve_targets(log.fault.targets, cluster.voters, before.coordinator, rng)
+        # During a membership change, a new voter can be the coordinator before the harness has its epoch.
+        voters = tuple(dict.fromkeys((*cluster.voters, before.coordinator)))
+        log.voters = resolve_targets(log.fault.targets, voters, before.coordinator, rng)
         fault = log.fault.bind(log.number, log, cluster, rng)
         log.began_ms = cluster.now_ms()
         self.active[log.number] = f"{kind} {', '.join(log.voters)}"
         cluster.log_event(f"{kind} injected: {', '.join(log.voters)}")
         try:
             await fault.inject()
+            self._injected[log.number].set()
             repeater = asyncio.create_task(fault.repeat())
             if not fault.is_instantaneous:
                 await self._wait_until_over(fault, log, before)
@@ -92,6 +96,7 @@ class FaultInjector:
             log.node_violations.append(str(error))
         finally:
             self.active.pop(log.number, None)
+            self._injected[log.number].set()  # No fault may wait for an injection that has failed.
         cluster.log_event(
             f"{kind} {'remains active' if fault.permanent else 'ended'}{log.problem and ': ' + log.problem}"
         )
@@ -106,6 +111,9 @@ class FaultInjector:
         allowed_overlap = self._max_concurrent - 1 if log.is_random else 0
         if predecessors[allowed_overlap:]:
             await asyncio.wait(predecessors[: len(predecessors) - allowed_overlap])
+        for other in self.logs:
+            if other.fault.permanent and other.start_ms < log.start_ms:
+                await self._injected[other.number].wait()
 
     async def _wait_until_over(self, fault: Fault, log: FaultLog, before: ClusterState) -> None:
         """Observe a fault until its duration has passed and its expected effects have occurred.

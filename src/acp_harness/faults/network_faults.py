@@ -321,9 +321,8 @@ class CertificateExpiry(ProcessFault):
         await super().heal_node(node)
 
     def _install_certificate(self, node: NodeUnderTest, seconds: float) -> None:
-        genesis = self.cluster.genesis
-        identity = Identity(genesis.cluster, Role.NODE, node.voter)
-        signing_key = genesis.epoch.key(node.voter) or b""
+        identity = Identity(self.cluster.genesis.cluster, Role.NODE, node.voter)
+        signing_key = self.cluster.epoch.key(node.voter) or b""
         certificate, key = load_ca(self.cluster.directory).issue(identity, seconds / DAY, signing_key)
         node.node_dir.tls_certificate.write_bytes(certificate)
         write_private(node.node_dir.tls_key, key)

@@ -25,23 +25,33 @@ from replication.schema.voting_rules import ClusterRules
 
 
 class Operators:
-    """The operators of all voters. They use the nodes' local sockets, and record their writes in the workload."""
+    """The operators of all voters. They use the nodes' local sockets, and record their writes in the workload.
+
+    Attributes:
+        client: The client whose endpoints are the voters. A membership change replaces it.
+    """
 
     def __init__(self, client: AsyncClient, workload: Workload) -> None:
-        self._client = client
+        self.client = client
         self._workload = workload
 
     async def decide(self, proposal_id: str, value: VoteValue) -> Decision:
         """Cast the same vote at every node, and return the decision as soon as one node has it."""
-        voters = (endpoint.voter_id for endpoint in self._client.config.endpoints)
-        tasks = [asyncio.create_task(self._vote(voter, proposal_id, value)) for voter in voters]
+        tasks: dict[str, asyncio.Task[Decision]] = {}
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            return done.pop().result()
+            while True:  # The decision may need the vote of a voter that joins meanwhile.
+                for voter in (endpoint.voter_id for endpoint in self.client.config.endpoints):
+                    if voter not in tasks:
+                        tasks[voter] = asyncio.create_task(self._vote(voter, proposal_id, value))
+                done, _ = await asyncio.wait(
+                    tasks.values(), timeout=ERROR_PAUSE_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    return done.pop().result()
         finally:
-            for task in tasks:
+            for task in tasks.values():
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*tasks.values(), return_exceptions=True)
 
     async def enact(self, action: str, target: str, evidence: dict[str, Any] | None = None, **options: Any) -> str:
         """Get a proposal approved, and return its ID. A proposal that ends undecided is made again.
@@ -66,16 +76,16 @@ class Operators:
         """Get a grant approved, and return its proposal ID."""
         while True:
             with suppress(RemoteError, ResponseError):
-                proposal = await self._client.propose_grant(grant)
+                proposal = await self.client.propose_grant(grant)
                 if await self.decide(proposal.id, VoteValue.APPROVE) is Decision.APPROVED:
                     return proposal.id
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
     async def revoke(self, proposal_id: str) -> None:
         """Revoke a grant at the first node that can commit the revocation."""
-        for endpoint in cycle(self._client.config.endpoints):
+        for endpoint in cycle(self.client.config.endpoints):
             with suppress(RemoteError, ResponseError):
-                await self._client.revoke_grant(proposal_id, node=endpoint.voter_id, timeout_seconds=READ_SECONDS)
+                await self.client.revoke_grant(proposal_id, node=endpoint.voter_id, timeout_seconds=READ_SECONDS)
                 return
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
@@ -90,13 +100,13 @@ class Operators:
     async def _rules(self) -> ClusterRules:
         while True:
             with suppress(RemoteError, ResponseError):
-                return (await self._client.epoch()).rules
+                return (await self.client.epoch()).rules
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
     async def _submit(self, action: str, target: str, evidence: dict[str, Any] | None, options: dict[str, Any]) -> str:
         request = {"request_id": new_request_id(), "action": action, "target": target}
         while True:
-            call = self._client.propose(action, target, evidence, request_id=request["request_id"], **options)
+            call = self.client.propose(action, target, evidence, request_id=request["request_id"], **options)
             operation = await self._workload.record("operator", "submit", "", request, call)
             if operation.is_ok:
                 return str(operation.response["proposal_id"])
@@ -106,11 +116,11 @@ class Operators:
         request = {"proposal_id": proposal_id, "value": value.value}
         while True:
             with suppress(RemoteError, ResponseError):
-                proposal = await self._client.get_proposal(proposal_id, node=voter, timeout_seconds=READ_SECONDS)
+                proposal = await self.client.get_proposal(proposal_id, node=voter, timeout_seconds=READ_SECONDS)
                 if proposal.decided:
                     return proposal.decision
                 if all(vote.voter_id != voter for vote in proposal.votes):
-                    call = self._client.vote(proposal_id, value, "harness", node=voter)
+                    call = self.client.vote(proposal_id, value, "harness", node=voter)
                     operation = await self._workload.record("operator", "vote", voter, request, call)
                     if operation.is_decided:
                         return Decision(operation.response["decision"])

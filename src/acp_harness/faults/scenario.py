@@ -34,7 +34,15 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from acp_harness.faults import cluster_faults, network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults import (
+    cluster_faults,
+    membership_faults,
+    network_faults,
+    node_faults,
+    process_faults,
+    storage_faults,
+)
+from acp_harness.faults.cluster import voting_rules
 from acp_harness.faults.errors import ScenarioError
 from acp_harness.faults.fault import Fault, FaultObservations, Requirement
 from acp_harness.faults.settings import (
@@ -56,7 +64,7 @@ MAX_BYTES: Final = 256 * 1024
 
 FAULT_KINDS: Final[dict[str, type[Fault]]] = {
     str(kind.__struct_config__.tag): kind
-    for module in (process_faults, network_faults, storage_faults, node_faults, cluster_faults)
+    for module in (process_faults, network_faults, storage_faults, node_faults, cluster_faults, membership_faults)
     for kind in vars(module).values()
     if isinstance(kind, type) and issubclass(kind, Fault) and not kind.__name__.endswith("Fault")
 }
@@ -180,6 +188,10 @@ def _problems(scenario: FaultScenario) -> Iterator[str]:
         low, high = TIMING_RANGES[name]
         if not low <= value <= high:
             yield f"cluster.timing.{name} = {value} is out of range; use a value from {low} to {high}"
+    try:
+        voting_rules(cluster)
+    except ValueError as error:
+        yield f"cluster.rules: {error}"
     if not scenario.all_faults:
         yield "the scenario has no faults; add a [[faults]] or [[random.faults]] table"
     for fault in scenario.all_faults:
@@ -198,6 +210,11 @@ def _problems(scenario: FaultScenario) -> Iterator[str]:
     losses = [fault for fault in scenario.all_faults if isinstance(fault, cluster_faults.LoseCluster)]
     if losses and (len(losses) > 1 or losses[0] not in scenario.faults or cluster.namespaces):
         yield "fault lose-cluster can occur only once, in [[faults]], and not with cluster.namespaces"
+    required = {fault.requires for fault in scenario.all_faults}
+    if Requirement.NEW_NODES in required and (Requirement.PROXIES in required or cluster.namespaces or losses):
+        yield "the voters cannot change in a scenario with TCP proxies, cluster.namespaces or lose-cluster"
+    if plan is not None and any(fault.requires is Requirement.NEW_NODES for fault in plan.faults):
+        yield "the voters can change only one at a time; move add-voters and replace-voters to [[faults]]"
     if scenario.expect.view_changes[0] > scenario.expect.view_changes[-1]:
         yield "expect.view_changes must be [minimum] or [minimum, maximum], but the minimum exceeds the maximum"
 

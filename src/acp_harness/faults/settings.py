@@ -50,6 +50,8 @@ class ClusterSettings(ScenarioTable, frozen=True):
     """
     timing: dict[str, int] = {}
     """Overrides for the `[timing]` table of every node's configuration, such as `{ idle_timeout_ms = 400 }`."""
+    rules: dict[str, int] = {}
+    """Overrides for the voting rules that are whole numbers, such as `{ max_status_list_age_ms = 30000 }`."""
     namespaces: bool = False
     """Whether each node runs in its own Linux network namespace, with real interfaces instead of TCP proxies."""
     record_signatures: bool = True
@@ -60,7 +62,7 @@ class ClusterSettings(ScenarioTable, frozen=True):
 
     @property
     def voters(self) -> list[str]:
-        """The IDs of the cluster's voters."""
+        """The IDs of the cluster's first voters."""
         return [f"node-{number}" for number in range(1, self.nodes + 1)]
 
 

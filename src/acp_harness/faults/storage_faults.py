@@ -238,7 +238,7 @@ class FillVolume(ProcessFault):
     def is_complete(self) -> bool:
         # Once too few nodes are left to commit a block, the others may have nothing more to write.
         exits = sum(self.exit_since_injection(node) is not None for node in self.nodes)
-        return exits >= min(len(self.nodes), self.cluster.genesis.epoch.max_faulty + 1)
+        return exits >= min(len(self.nodes), self.cluster.epoch.max_faulty + 1)
 
     async def inject_node(self, node: NodeUnderTest) -> None:
         node.allow_exit(self.fault_id)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from enum import StrEnum
@@ -101,11 +102,14 @@ def decision_times(operations: Iterable[Operation], since_ms: float = 0.0) -> li
 
 
 class Workload:
-    """The clients of one run, which record their calls in `operations` until they are stopped."""
+    """The clients of one run, which record their calls in `operations` until they are stopped.
+
+    `load_config` loads a client's configuration from the client's own directory, given the client's name.
+    """
 
     def __init__(
         self,
-        operator: ClientConfig,
+        load_config: Callable[[str], ClientConfig],
         settings: WorkloadSettings,
         seed: int,
         now_ms: Callable[[], float],
@@ -113,26 +117,57 @@ class Workload:
         is_manual: bool,
     ) -> None:
         self.operations: list[Operation] = []
+        self.timeout_seconds = settings.timeout_seconds
         self._settings = settings
         self._seed = seed
         self._now_ms = now_ms
-        self._operator = operator
-        self._voters = [endpoint.voter_id or "" for endpoint in self._operator.endpoints]
+        self._load_config = load_config
+        self._voters: list[str] = []
         self._is_manual = is_manual
         self._known: list[str] = []
         self._proposers: list[asyncio.Task[None]] = []
-        self._others: list[asyncio.Task[None]] = []
+        self._readers: list[asyncio.Task[None]] = []
+        self._voting: dict[str, asyncio.Task[None]] = {}
+        self._proposal_counts = Counter[str]()
         self._stopping = asyncio.Event()
 
     def start(self) -> None:
-        """Start the proposers and readers, and a voting client for each node if the policy is manual."""
+        """Start the proposers and readers, after `set_voters`."""
         for number in range(self._settings.proposers):
-            handle = self._operator.starting_at(number)
-            self._proposers.append(self._spawn(f"proposer-{number + 1}", self._propose_all, handle))
+            name = f"proposer-{number + 1}"
+            self._proposers.append(self._spawn(name, self._propose_all, self._load_config(name).starting_at(number)))
         for number in range(self._settings.readers):
-            self._others.append(self._spawn(f"reader-{number + 1}", self._read_all, self._operator))
+            name = f"reader-{number + 1}"
+            self._readers.append(self._spawn(name, self._read_all, self._load_config(name)))
+
+    def set_voters(self, config: ClientConfig) -> None:
+        """Give the readers the names of the voters in `config`, and vote at each voter if the policy is manual."""
+        self._voters = [endpoint.voter_id for endpoint in config.endpoints]
         for voter in self._voters if self._is_manual else ():
-            self._others.append(self._spawn(f"voter-of-{voter}", self._vote_all, self._operator.only(voter)))
+            if voter not in self._voting:
+                self._voting[voter] = self._spawn(f"voter-of-{voter}", self._vote_all, config.only(voter))
+
+    async def restart(self) -> None:
+        """Replace the proposers and readers with new clients, and re-raise any old client's exception."""
+        for error in await _cancel([*self._proposers, *self._readers]):
+            raise error
+        self._proposers, self._readers = [], []
+        self.start()
+
+    async def test_proposers(self, seconds: float) -> str:
+        """Wait until every proposer has a decision on a new proposal. Return the problem, or an empty string."""
+        first = len(self.operations)
+        deadline_ms = self._now_ms() + 1000 * seconds
+        while True:
+            served = {item.process for item in self.operations[first:] if item.kind == "propose" and item.is_decided}
+            waiting = [task.get_name() for task in self._proposers if task.get_name() not in served]
+            if not waiting:
+                return ""
+            if self._now_ms() > deadline_ms:
+                errors = [item.error for item in self.operations if item.process == waiting[0] and item.error]
+                last_error = f" (last error: {errors[-1]})" if errors else ""
+                return f"{waiting[0]} received no decision within {seconds:.0f} s{last_error}"
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
     async def stop(self) -> None:
         """Let the proposers finish, cancel the other clients, and re-raise any client's exception.
@@ -146,11 +181,7 @@ class Workload:
 
     async def abandon(self) -> list[Exception]:
         """Cancel all clients immediately, and return the exceptions of the clients that had failed."""
-        tasks = [*self._proposers, *self._others]
-        for task in tasks:
-            task.cancel()
-        done = await asyncio.gather(*tasks, return_exceptions=True)
-        return [result for result in done if isinstance(result, Exception)]
+        return await _cancel([*self._proposers, *self._readers, *self._voting.values()])
 
     def _spawn(
         self, process: str, work: Callable[..., Coroutine[Any, Any, None]], handle: ClientConfig
@@ -194,7 +225,6 @@ class Workload:
     # ------------------------------------------------------------------------------------------- proposers
 
     async def _propose_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
-        number = 0
         seconds = self._settings.timeout_seconds
 
         def propose(request: dict[str, Any]) -> Awaitable[Operation]:
@@ -210,11 +240,11 @@ class Workload:
             return self.record(process, "propose", "", request, call)
 
         while not self._stopping.is_set():
-            number += 1
+            self._proposal_counts[process] += 1
             request = {
                 "request_id": new_request_id(),
                 "action": rng.choice(ACTIONS),
-                "target": f"{process}-agent-{number}",
+                "target": f"{process}-agent-{self._proposal_counts[process]}",
                 "score": round(rng.random(), 3),
             }
             operation = await propose(request)
@@ -283,6 +313,14 @@ class Workload:
                 kind = "read" if choice < 0.85 else "certificate"
                 await self.record(process, kind, voter, {"proposal_id": name}, reads[kind](name, **options))
             await asyncio.sleep(READER_PAUSE_SECONDS)
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> list[Exception]:
+    """Cancel tasks, and return the exceptions of the tasks that had failed."""
+    for task in tasks:
+        task.cancel()
+    done = await asyncio.gather(*tasks, return_exceptions=True)
+    return [result for result in done if isinstance(result, Exception)]
 
 
 def response_fields(response: ProposalInfo | AuditHead) -> dict[str, Any]:
