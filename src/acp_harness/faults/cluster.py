@@ -161,7 +161,8 @@ class ClusterUnderTest:
         """Load the configuration of one of the workload's clients. It uses the proxies if there are any."""
         config = ClientConfig.from_directory(_client_directory(self.directory, name, "operator"))
         proxied = tuple(Endpoint(address, voter) for voter, address in self.links.peers_of(CLIENTS).items())
-        return replace(config, endpoints=proxied or config.endpoints, sockets={})
+        # With discovery, the client would evade a faulty proxy through the voter's real address.
+        return replace(config, endpoints=proxied, discover_voters=False) if proxied else config
 
     @property
     def processes(self) -> list[NodeUnderTest]:
