@@ -1,4 +1,7 @@
-"""Every kind of client outlives all voters that it first knew. Each client has a directory of its own."""
+"""Every kind of client outlives all voters that it first knew. Each client has a directory of its own.
+
+sandbox/test_membership.py tests `acp run`.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,11 @@ import json
 import re
 import shlex
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
-from replication.sandbox.requirements import explain_failure
-from tests.support.environment import require_programs
 from tests.support.issuer import SECONDS, IssuedCluster, free_address, is_listening, issued_cluster, wait_for
 from tests.support.served_console import Visitor
 from tests.support.webhooks import Webhook, webhook
@@ -87,7 +87,7 @@ class Clients:
 
     def _has_permit(self) -> bool:
         with suppress(PermitUnavailableError):
-            return bool(PermitClient(f"http://{self.sidecar}").permit(AGENT, "look", {}))
+            return bool(PermitClient(self.sidecar).permit(AGENT, "look", {}))
         return False
 
 
@@ -147,26 +147,3 @@ def test_clients_survive_the_replacement_of_their_only_voter(clients: Clients) -
     pin = json.loads(cluster.run(*repair_command(cluster.log("late-sidecar"), endpoint), "--json").stdout)
     assert pin["epoch_pin"] == cluster.json("status", "--dir", late_viewer)["epoch_pin"]
     wait_for(lambda: Gate.from_directory(late_enforcer).check(AGENT).allowed, "the late sidecar's status list")
-
-
-@pytest.mark.external
-def test_sandbox_survives_the_replacement_of_its_only_voter(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
-) -> None:
-    require_programs("bwrap")
-    if failure := explain_failure():
-        not_run(failure)
-    (tmp_path / "project").mkdir()
-    with issued_cluster(tmp_path / "hosts", 1) as cluster:
-        directory = cluster.client("enforcer", "run", [AGENT])
-        monkeypatch.chdir(tmp_path / "project")
-        run = "run", "--dir", directory, "--agent", AGENT, "--", "sh", "-c"
-        launcher = cluster.start("run", *run, "echo started; exec sleep infinity")
-        wait_for(lambda: "started" in cluster.log("run") or launcher.poll() is not None, "the program")
-        add_second_voter(cluster)
-        remove_first_voter(cluster)
-        proposal = cluster.json("propose", "quarantine", AGENT, "--node-dir", cluster.root / "node-2")
-        cluster.approve(proposal["id"], "node-2")
-        assert launcher.wait(SECONDS) == ExitCode.DECIDED, cluster.log("run")
-        shutil.rmtree(directory / "gate")  # Only node-2 can now tell the next launcher about the quarantine.
-        assert cluster.run(*run, "true", check=False).code == ExitCode.DECIDED
