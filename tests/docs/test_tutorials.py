@@ -108,6 +108,12 @@ def follow_tutorial(page: Path, tmp_path: Path, count: int | None = None) -> Non
         assert matches(expected, actual), f"Expected:\n{expected}\nActual:\n{actual}"
 
 
+@pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
+def test_tutorial_votes_without_a_prompt(page: Path) -> None:
+    """In a terminal, the prompt would take the next pasted line as its answer. The other tests have no terminal."""
+    assert [vote for vote in re.findall(r"acp vote .*", shell_script(page)) if "--yes" not in vote] == []
+
+
 def test_tutorial_output_comparison_detects_different_text() -> None:
     assert matches("agent-7 is ... by prop-0001", "agent-7  is quarantined\nby prop-0001")
     assert not matches("agent-7 is quarantined ...", "agent-7 is active")

@@ -80,6 +80,7 @@ class GrowingCluster:
             base.private_key,
             base.ca_certificate,
             base.genesis,
+            discover_voters=not nodes,  # A test that names nodes is about those nodes.
             sockets=base.sockets,
         )
 

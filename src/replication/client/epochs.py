@@ -6,7 +6,7 @@ A client follows the membership in three steps:
 2. If that revision is new, the client fetches the epoch proofs from the same node, and verifies them.
 3. The client stores the proofs in `epochs.json`, beside its genesis file. Its next start begins with those voters.
 
-The revision is only a hint. A false revision costs one request, and cannot change the voters.
+The revision is only a hint. A false revision cannot change the voters. It adds one request to each call to that node.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class KnownEpochs:
         """Read a genesis file and the epochs that are stored beside it.
 
         Raises:
-            ReplicationError: A file is unreadable, forged or from another cluster.
+            OperatorError: A file is unreadable, forged or from another cluster.
         """
         stamps = file_stamps(genesis_file.with_name(EPOCHS_FILE))
         chain = load_epochs(genesis_file.parent, load_genesis(genesis_file))

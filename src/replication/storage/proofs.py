@@ -85,6 +85,7 @@ def export_lines(store: Store) -> Iterator[bytes]:
     Raises:
         ArchivedError: A new checkpoint has replaced lines that were not read yet.
     """
+    store.query("PRAGMA shrink_memory")  # Cached pages would hide damage on the disk from the export's verifier.
     base = store.base.height
     last = store.head()[0]
     yield encode(Export(last.cluster, last.height, last.size, last.head, base)) + b"\n"

@@ -22,11 +22,13 @@ class LogCopy:
     Attributes:
         size: The length of the audit log up to the last verified block, including archived entries.
         head: The hash of the last verified entry.
+        checkpoint: The height of the last archived block, which the copy lacks, or 0.
         problem: The reason why the copy is invalid, or an empty string.
     """
 
     size: int = 0
     head: str = ""
+    checkpoint: int = 0
     problem: str = ""
     _hashes: dict[int, str] = field(default_factory=dict)
     """The hash of the entry at each position. The positions from `size` on belong to a block that did not verify."""
@@ -47,7 +49,7 @@ class LogCopy:
             on_progress(self.size)
 
         try:
-            verify_one_export(iter(lines), known.copy(), observe)
+            self.checkpoint = verify_one_export(iter(lines), known.copy(), observe).checkpoint
         except VerificationError as error:
             self.problem = str(error)
 

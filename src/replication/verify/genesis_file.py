@@ -8,7 +8,7 @@ from typing import Final
 
 from replication._util.files import read_file  # noqa: TID251
 from replication._util.limits import MAX_GENESIS_BYTES
-from replication.errors import prefix_errors
+from replication.errors import OperatorError, VerificationError, prefix_errors
 from replication.schema.genesis import Genesis, GenesisError, parse_genesis
 from replication.verify.epochs import EpochChain
 
@@ -39,11 +39,16 @@ def load_epochs(directory: Path, genesis: Genesis) -> EpochChain:
     """Read and verify `EPOCHS_FILE` in a directory. Without that file, the result has only the first epoch.
 
     Raises:
-        ReplicationError: The file is unreadable, forged or from another cluster. The message starts with the path.
+        OperatorError: The file is unreadable, forged or from another cluster.
     """
     path = directory / EPOCHS_FILE
     if not path.exists():
         return EpochChain(genesis)
     raw = read_file(path, MAX_EPOCHS_BYTES)
-    with prefix_errors(path):
+    try:
         return EpochChain.read(raw, genesis)
+    except VerificationError as error:
+        raise OperatorError(
+            f"{path} is damaged, or is left from another cluster ({error}). Replace it with another host's copy, or "
+            "delete it. This host then trusts the first voters' keys again, until it has learned the changes."
+        ) from error

@@ -78,6 +78,7 @@ class State:
     withholding_epochs: set[str] = field(default_factory=set)
     false_revisions: dict[str, int] = field(default_factory=dict)
     """The epoch revision that each lying node announces."""
+    false_sizes: dict[str, int] = field(default_factory=dict)
     exports: dict[str, list[bytes]] = field(default_factory=dict)
     """The audit log of each node that has a real one."""
     certificate: str = '{"format":"made up"}\n'
@@ -142,8 +143,8 @@ class FakeCluster:
         self.state.proposals[proposal_id] = replace(call, **fields)
         return self.state.proposals[proposal_id]
 
-    def start(self, voter_id: str) -> None:
-        """Start or restart the server of one voter."""
+    def start(self, voter_id: str, address: str = "") -> None:
+        """Start or restart the server of one voter, by default at its first address."""
         voter = self.genesis.epoch.get(voter_id)
         assert voter is not None
         tls = self.directory / voter_id / "tls"
@@ -160,7 +161,7 @@ class FakeCluster:
                 ).handlers()
             )
         )
-        server.add_secure_port(voter.address, credentials)
+        server.add_secure_port(address or voter.address, credentials)
         socket = self.directory / voter_id / SOCKET_PATH
         server.add_insecure_port(self._socket_targets.enter_context(socket_target(socket)))
         server.start()
@@ -429,7 +430,7 @@ class Service:
         return messages.EntryPage(tuple(matches[: request.page_size or 100]), len(known))
 
     def get_head(self, _request: messages.GetHeadRequest, _context: Any) -> messages.AuditHead:
-        return messages.AuditHead(3, HEAD, len(self.state.entries), HEAD)
+        return messages.AuditHead(3, HEAD, self.state.false_sizes.get(self.node, len(self.state.entries)), HEAD)
 
     def list_epochs(self, request: messages.ListEpochsRequest, _context: Any) -> messages.EpochPage:
         return messages.EpochPage(

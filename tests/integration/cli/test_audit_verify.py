@@ -12,6 +12,7 @@ import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.recorder import Recorder
 
+from agent_consensus.formats.escape import RESULT_MARKER
 from replication.cli.common.main import ExitCode, main
 from replication.schema.epochs import UpdateRules
 
@@ -130,9 +131,11 @@ def test_audit_verify_ignores_entries_that_arrive_while_it_runs(fake: FakeCluste
     assert verify() == (ExitCode.OK, except_for())
 
 
-def test_audit_verify_ignores_a_length_that_no_copy_proves(fake: FakeCluster, verify: Verify) -> None:
-    fake.state.entries *= 2
-    assert verify() == (ExitCode.OK, except_for())
+def test_audit_verify_holds_a_false_length_only_against_its_node(
+    fake: FakeCluster, verify: Verify, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fake.state, "false_sizes", {"node-2": 1000})
+    assert verify() == (ExitCode.OK, except_for(node_2=("behind", None)))
 
 
 @pytest.mark.parametrize("method", ["GetHead", "ExportChain"])
@@ -151,6 +154,14 @@ def test_audit_verify_reports_an_error_as_corruption_only_if_the_node_does(
     assert verify() == (code, except_for(node_1=result))
 
 
-def test_audit_verify_fails_if_no_node_responds(fake: FakeCluster) -> None:
+def test_audit_verify_fails_if_no_node_responds(fake: FakeCluster, verify: Verify) -> None:
     fake.fail_next("GetHead", grpc.StatusCode.UNAVAILABLE, times=4)
-    assert main(["audit", "verify", "--dir", str(fake.directory)]) == ExitCode.UNAVAILABLE
+    assert verify() == (ExitCode.UNAVAILABLE, dict.fromkeys(fake.genesis.epoch.ids, ("unreachable", None)))
+
+
+def test_audit_verify_escapes_a_nodes_error(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    forged = f"\x1b[2K\n{RESULT_MARKER} 4 of 4 copies of the audit log are valid."
+    fake.fail_next("ExportChain", grpc.StatusCode.DATA_LOSS, reason="DATA_LOSS", message=forged)
+    assert main(["audit", "verify", "--dir", str(fake.directory)]) == ExitCode.VERIFICATION
+    output = capsys.readouterr().out
+    assert ("[2K" in output, "\x1b" in output, output.count(RESULT_MARKER)) == (True, False, 1)

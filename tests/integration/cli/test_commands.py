@@ -121,6 +121,12 @@ def test_status_prints_the_epoch_pin_only_on_request(acp: Run, fake: FakeCluster
     assert acp("status", "--epoch-pin").out == f"{pin}\n"
 
 
+@pytest.mark.parametrize(("failing", "code"), [(1, ExitCode.OK), (4, ExitCode.INTERNAL)])
+def test_epoch_pin_needs_one_node_that_sends_its_proofs(acp: Run, fake: FakeCluster, failing: int, code: int) -> None:
+    fake.fail_next("ListEpochs", grpc.StatusCode.INTERNAL, times=failing)
+    assert acp("status", "--epoch-pin").code == code
+
+
 def test_status_with_node_option_reports_that_node(acp: Run) -> None:
     assert acp("status", "--json", "--node", "node-3").json["node_id"] == "node-3"
     assert acp("status", "--node", "node-9").code == ExitCode.USAGE

@@ -11,14 +11,16 @@ from pathlib import Path
 
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
+from tests.support.issuer import free_address
 from tests.support.real_cluster import until
-from tests.support.recorder import Recorder
+from tests.support.recorder import Recorder, make_genesis
 
+from replication.cli.common.main import ExitCode, main
 from replication.client import AsyncClient, Client, ClientConfig, epochs, transport
 from replication.client.epochs import KnownEpochs
 from replication.errors import OperatorError, UnavailableError
 from replication.gate.sources import node_sources
-from replication.schema.epochs import Remove
+from replication.schema.epochs import Remove, Replace
 from replication.verify import EpochChain
 from replication.verify.epochs import read_epoch_proofs
 from replication.verify.genesis_file import EPOCHS_FILE
@@ -97,6 +99,29 @@ def test_usual_node_cannot_hide_a_change_beyond_the_refresh_interval(
         monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
         client.summary()
         until(lambda: stored(fake) == ALL[1:])
+
+
+@pytest.mark.parametrize("caller", ["client", "command"])
+def test_call_to_a_moved_voter_finds_its_new_address(fake: FakeCluster, caller: str) -> None:
+    moved = replace(fake.genesis.epoch.voters[0], address=free_address())
+    recorder = fake.recorder()
+    recorder.change(Replace(moved.id, moved))
+    fake.state.epochs = recorder.epochs()
+    fake.stop(moved.id)
+    fake.start(moved.id, moved.address)
+    if caller == "command":
+        assert main(["proposal", "list", "--dir", str(fake.directory), "--node", moved.id]) == ExitCode.OK
+    else:
+        with Client(ClientConfig.from_directory(fake.directory), rounds=1) as client:
+            assert client.status(node=moved.id).node_id == moved.id
+
+
+@pytest.mark.parametrize("content", [b"", EpochChain(make_genesis()).text], ids=["empty", "other cluster"])
+def test_unusable_stored_epochs_give_an_error_with_the_path(fake: FakeCluster, content: bytes) -> None:
+    (fake.directory / EPOCHS_FILE).write_bytes(content)
+    with pytest.raises(OperatorError) as caught:
+        ClientConfig.from_directory(fake.directory)
+    assert str(fake.directory / EPOCHS_FILE) in str(caught.value)
 
 
 def test_watch_follows_a_change_in_its_stream(fake: FakeCluster) -> None:

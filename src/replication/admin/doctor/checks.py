@@ -217,6 +217,7 @@ def _check_reachability(observed: Observations) -> Iterator[Finding]:
             (
                 "Check that the node is running (see its service log, or node.log in the node directory if you "
                 "used acp up). Then check the network and firewall between this host and the node."
+                + ("" if observed.statuses else " If all voters were replaced, see acp status --help.")
             ),
         )
 

@@ -31,10 +31,10 @@ def verify(options: ConnectionOptions) -> CommandResult:
 
     The command fetches each copy, and checks every hash, signature and tally against the genesis file. It exits with
     code 7 if a copy is invalid or conflicts with another. A node that is behind or unreachable does not fail the
-    command, unless no node responds.
+    command, unless no node responds. A node that finds damage in its own database stops, and is then unreachable.
 
-    Each node has ten minutes to send its copy, or --timeout if that is longer. To verify archived blocks, use
-    `acp verify`.
+    Each node has ten minutes to send its copy, or --timeout if that is longer. Pending voters and archived
+    blocks are left out. To verify archives, use `acp verify`.
 
     Examples:
         acp audit verify --dir cluster
@@ -50,18 +50,17 @@ def verify(options: ConnectionOptions) -> CommandResult:
                 errors[voter] = error
     # The log grows while the copies are fetched, so a node is behind only if it lacks entries from before the start.
     expected = max(min(copy.size, claimed.get(voter, 0)) for voter, copy in copies.items())
-    reports = [_report(voter, copies, errors.get(voter), expected) for voter in copies]
-    if all(report.result == "unreachable" for report in reports):
-        raise errors[reports[-1].voter]
-    is_valid = all(report.first_bad_entry is None for report in reports)
+    reports = [_report(voter, copies, errors.get(voter), max(expected, claimed.get(voter, 0))) for voter in copies]
     count = sum(report.result in ("valid", "behind") for report in reports)
+    is_corrupt = any(report.first_bad_entry is not None for report in reports)
+    is_valid = count > 0 and not is_corrupt
     conclusion = f"{count} of {len(reports)} copies of the audit log are valid"
     rows = ((item.voter, item.entries or "", item.head[:12], item.result, item.detail) for item in reports)
     return CommandResult(
         {"valid": is_valid, "nodes": reports},
         table("", ("voter", ">entries", "head", "result", "detail"), rows),
         result_line(f"{conclusion}, and none conflicts." if is_valid else f"Verification FAILED. {conclusion}."),
-        code=ExitCode.OK if is_valid else ExitCode.VERIFICATION,
+        code=ExitCode.OK if is_valid else ExitCode.VERIFICATION if is_corrupt else ExitCode.UNAVAILABLE,
     )
 
 
@@ -98,7 +97,8 @@ def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, 
         return replace(report, result="conflict", first_bad_entry=first, detail=detail)
     if copy.problem:
         first = copy.first_bad_entry(copies.values())
-        detail = f"The first bad entry is {first} ({copy.problem})."
+        place = f"The first bad entry is {first}" if copy.size else "The first block or the checkpoint is bad"
+        detail = f"{place} ({copy.problem})."
         return replace(report, result="invalid", first_bad_entry=first, detail=detail)
     if isinstance(error, DataLossError):
         detail = f"The node cannot read entry {copy.size} or a later entry: {error}"
@@ -106,5 +106,5 @@ def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, 
     if error is not None:
         return replace(report, result="unreachable", detail=str(error))
     if copy.size < expected_size:
-        return replace(report, result="behind", detail=f"The copy is valid, but another has {expected_size} entries.")
-    return report
+        return replace(report, result="behind", detail=f"The copy is valid, but the log has {expected_size} entries.")
+    return replace(report, detail=f"Verified after archived block {copy.checkpoint}." if copy.checkpoint else "")

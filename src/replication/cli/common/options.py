@@ -48,8 +48,8 @@ EpochOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Trusted epoch, as printed by 'acp status --epoch-pin'. Keys that were retired before this epoch are "
-            "rejected. Default: the newest epoch that is stored in the directory."
+            "Trusted epoch, as printed by `acp status --epoch-pin`. Keys that were retired before this epoch are "
+            "rejected. Default: the newest epoch in epochs.json, if there is one."
         ),
         metavar="N:DIGEST",
     ),
@@ -297,6 +297,8 @@ class ConnectionOptions:
         from replication.client import Client
 
         with Client(config, rounds=1) as client:
+            with suppress(ReplicationError):  # If the voter has moved, this call finds its new address.
+                client.epoch(node=voter_id, timeout_seconds=self.timeout)
             return client.endpoint_of(voter_id, timeout_seconds=self.timeout)
 
     def open(self) -> Client:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated
@@ -15,7 +15,7 @@ from replication._util.times import host_time_ms
 from replication.admin.local.local_cluster import running_pid
 from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.options import ConnectionOptions, reject_options
 from replication.cli.common.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
@@ -40,7 +40,7 @@ SURVEY_SECONDS = 2.0
 def status(
     options: ConnectionOptions,
     epoch_pin: Annotated[
-        bool, "Print only the pin of the current epoch, which --epoch takes on a new agent host. Works with every role."
+        bool, "Only update the directory's voters, and print the epoch pin for --epoch. Works with every role."
     ] = False,
 ) -> CommandResult:
     """Show the health of the cluster and of each node.
@@ -60,7 +60,9 @@ def status(
     # --node selects the node whose view is preferred. All nodes are still queried for their own status.
     with replace(options, node=None).open() as client:
         if epoch_pin:
-            return _epoch_pin(client, options.node)
+            reject_options("--epoch-pin asks every voter", node=options.node)
+            pin = _proven_pin(client, dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints))
+            return CommandResult({"epoch_pin": pin}, *filter(None, [pin]), code=0 if pin else ExitCode.VERIFICATION)
         statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
         if options.node is not None or not statuses:
             # Unlike a survey, a normal request retries and raises an error that explains why no node responds.
@@ -74,7 +76,9 @@ def status(
             membership = client.voters(node=options.node)
             executors = membership.executors
             faulty = [voter.id for voter in membership.voters if voter.faulty]
-        pin = "" if client.config.genesis is None else _proven_pin(client, statuses)
+        pin = ""
+        with suppress(ReplicationError):  # The client may lack the genesis file.
+            pin = _proven_pin(client, statuses)
     pids = {voter: running_pid(socket.parents[1]) for voter, socket in client.config.sockets.items()}
     in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)
@@ -111,28 +115,30 @@ def status(
     )
 
 
-def _epoch_pin(client: Client, node: str | None) -> CommandResult:
-    """Return the result of --epoch-pin. It needs only the epoch proofs, which an enforcer may read too."""
-    voters = [endpoint.voter_id for endpoint in client.endpoints]
-    pin = _proven_pin(client, dict.fromkeys([*voters, *client.epoch(node=node).ids]))
-    return CommandResult({"epoch_pin": pin}, *filter(None, [pin]), code=0 if pin else ExitCode.VERIFICATION)
-
-
-def _proven_pin(client: Client, nodes: Iterable[str]) -> str:
+def _proven_pin(client: Client, nodes: Collection[str]) -> str:
     """Return the pin of the latest epoch for which any node has a valid proof, or "" if the proofs conflict.
 
-    All nodes are queried because a single node could conceal that keys were retired.
+    All nodes are queried because a single node could conceal that keys were retired. The query needs only the epoch
+    proofs, which an enforcer may read too.
+
+    Raises:
+        ReplicationError: No node sent valid proofs.
     """
     known = client.epoch_chain()
+    errors = []
     for node in nodes:
         proven = EpochChain(known.genesis)
-        with suppress(ReplicationError):
+        try:
             client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
+        except ReplicationError as error:
+            errors.append(error)
         try:
             known.learn(proven)
         except VerificationError as error:
             note(f"Cannot determine the current epoch: {error}.")
             return ""
+    if len(errors) == len(nodes):
+        raise errors[-1]
     return known.pins[-1]
 
 
