@@ -20,7 +20,7 @@ from replication.client import AsyncClient, Client, ClientConfig, epochs, transp
 from replication.client.epochs import KnownEpochs
 from replication.errors import OperatorError, UnavailableError
 from replication.gate.sources import node_sources
-from replication.schema.epochs import Remove, Replace
+from replication.schema.epochs import Add, Remove, Replace
 from replication.verify import EpochChain
 from replication.verify.epochs import read_epoch_proofs
 from replication.verify.genesis_file import EPOCHS_FILE
@@ -102,7 +102,10 @@ def test_usual_node_cannot_hide_a_change_beyond_the_refresh_interval(
 
 
 @pytest.mark.parametrize("caller", ["client", "command"])
-def test_call_to_a_moved_voter_finds_its_new_address(fake: FakeCluster, caller: str) -> None:
+def test_call_to_a_moved_voter_finds_its_new_address(
+    fake: FakeCluster, caller: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "LOOKUP_SECONDS", 30.0)  # A busy machine must not end the lookup.
     moved = replace(fake.genesis.epoch.voters[0], address=free_address())
     recorder = fake.recorder()
     recorder.change(Replace(moved.id, moved))
@@ -110,10 +113,40 @@ def test_call_to_a_moved_voter_finds_its_new_address(fake: FakeCluster, caller: 
     fake.stop(moved.id)
     fake.start(moved.id, moved.address)
     if caller == "command":
-        assert main(["proposal", "list", "--dir", str(fake.directory), "--node", moved.id]) == ExitCode.OK
+        options = "--dir", str(fake.directory), "--role", "viewer", "--node", moved.id
+        assert main(["proposal", "list", *options]) == ExitCode.OK
     else:
         with Client(ClientConfig.from_directory(fake.directory), rounds=1) as client:
             assert client.status(node=moved.id).node_id == moved.id
+
+
+def test_call_to_a_moved_voter_asks_nodes_that_were_down_earlier(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
+    moved = replace(fake.genesis.epoch.voters[0], address=free_address())
+    recorder = fake.recorder()
+    recorder.change(Replace(moved.id, moved))
+    for voter in ALL:
+        fake.stop(voter)
+    with Client.from_directory(fake.directory) as client:
+        assert client.survey() == {}
+        fake.state.epochs = recorder.epochs()
+        fake.start("node-2")
+        fake.start(moved.id, moved.address)
+        assert client.status(node=moved.id).node_id == moved.id
+
+
+def test_epoch_pin_also_asks_the_voters_that_it_learns_of(fake: FakeCluster) -> None:
+    recorder = fake.recorder()
+    last = fake.genesis.epoch.voters[-1]
+    recorder.change(Remove(last.id))
+    (fake.directory / EPOCHS_FILE).write_bytes(remove(fake, last.id).text)
+    recorder.change(Add(last))
+    recorder.rejoin(last.id, "ab" * 32)
+    fake.state.epochs = recorder.epochs()
+    assert main(["status", "--epoch-pin", "--dir", str(fake.directory)]) == ExitCode.OK
+    assert ("ListEpochs", last.id) in fake.calls
 
 
 @pytest.mark.parametrize("content", [b"", EpochChain(make_genesis()).text], ids=["empty", "other cluster"])

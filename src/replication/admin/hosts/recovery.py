@@ -274,7 +274,8 @@ def _check_sources(sources: Sequence[Source], epochs: EpochChain) -> None:
     if epochs.ends and newest.header.height < epochs.ends[-1].height:
         raise RecoveryError(
             f"A source proves that epoch {epochs.latest.number} began after block {epochs.ends[-1].height}, but the "
-            f"newest status list is from block {newest.header.height}. Add a newer source."
+            f"newest status list is from block {newest.header.height}. Add a newer source. The proof can come from the "
+            "file epochs.json in a directory."
         )
 
 

@@ -38,6 +38,9 @@ CLIENT_ROUNDS: Final = 3
 """The number of times that a command tries every node before it fails, which takes about 0.5 s for a stopped cluster.
 """
 
+PROBE_SECONDS: Final = 3.0
+"""The time limit for checking the address of --node. It covers a connection that times out, and then a lookup."""
+
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 """The longest accepted duration: ten years. A larger value is almost certainly in the wrong unit."""
 
@@ -297,8 +300,9 @@ class ConnectionOptions:
         from replication.client import Client
 
         with Client(config, rounds=1) as client:
-            with suppress(ReplicationError):  # If the voter has moved, this call finds its new address.
-                client.epoch(node=voter_id, timeout_seconds=self.timeout)
+            if voter_id not in config.sockets:
+                with suppress(ReplicationError):  # If the voter has moved, this call finds its new address.
+                    client.epoch(node=voter_id, timeout_seconds=min(self.timeout, PROBE_SECONDS))
             return client.endpoint_of(voter_id, timeout_seconds=self.timeout)
 
     def open(self) -> Client:

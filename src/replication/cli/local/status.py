@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated
@@ -61,7 +61,7 @@ def status(
     with replace(options, node=None).open() as client:
         if epoch_pin:
             reject_options("--epoch-pin asks every voter", node=options.node)
-            pin = _proven_pin(client, dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints))
+            pin = _proven_pin(client, lambda: (endpoint.voter_id for endpoint in client.endpoints))
             return CommandResult({"epoch_pin": pin}, *filter(None, [pin]), code=0 if pin else ExitCode.VERIFICATION)
         statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
         if options.node is not None or not statuses:
@@ -78,7 +78,7 @@ def status(
             faulty = [voter.id for voter in membership.voters if voter.faulty]
         pin = ""
         with suppress(ReplicationError):  # The client may lack the genesis file.
-            pin = _proven_pin(client, statuses)
+            pin = _proven_pin(client, statuses.keys)
     pids = {voter: running_pid(socket.parents[1]) for voter, socket in client.config.sockets.items()}
     in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)
@@ -115,7 +115,7 @@ def status(
     )
 
 
-def _proven_pin(client: Client, nodes: Collection[str]) -> str:
+def _proven_pin(client: Client, nodes: Callable[[], Iterable[str]]) -> str:
     """Return the pin of the latest epoch for which any node has a valid proof, or "" if the proofs conflict.
 
     All nodes are queried because a single node could conceal that keys were retired. The query needs only the epoch
@@ -125,8 +125,10 @@ def _proven_pin(client: Client, nodes: Collection[str]) -> str:
         ReplicationError: No node sent valid proofs.
     """
     known = client.epoch_chain()
+    asked = set[str]()
     errors = []
-    for node in nodes:
+    while node := next((name for name in nodes() if name not in asked), None):  # A response can reveal new voters.
+        asked.add(node)
         proven = EpochChain(known.genesis)
         try:
             client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
@@ -137,7 +139,7 @@ def _proven_pin(client: Client, nodes: Collection[str]) -> str:
         except VerificationError as error:
             note(f"Cannot determine the current epoch: {error}.")
             return ""
-    if len(errors) == len(nodes):
+    if len(errors) == len(asked):
         raise errors[-1]
     return known.pins[-1]
 
