@@ -17,7 +17,7 @@ from replication.verify.export import verify_one_export
 
 @dataclass(slots=True)
 class LogCopy:
-    """What is known about one node's copy of the audit log.
+    """The result of verifying one node's copy of the audit log.
 
     Attributes:
         size: The length of the audit log up to the last verified block, including archived entries.
