@@ -212,7 +212,8 @@ class Cluster:
         """Approve a proposal as the operators of the nodes would. Governance proposals need that by default."""
         with self.client() as client:
             for node in self.ids:
-                if not wait_for_proposal(client, proposal, node).decided:
+                is_voter = node in client.epoch_chain().latest  # The deciding vote may have removed it.
+                if is_voter and not wait_for_proposal(client, proposal, node).decided:
                     voted = client.vote(proposal.id, "approve", node=node)
                     proposal = voted if voted.decided else proposal
             assert until(lambda: client.get_proposal(proposal.id).approved, f"{proposal.id} is approved")

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
+from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from replication.admin.enrollment.addresses import pick_free_ports
@@ -315,6 +316,26 @@ def test_approved_voter_that_never_joins_does_not_raise_quorum(growing: GrowingC
         ["node-1", "node-2", "node-3", "node-4"],
         [],
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["admin voters remove node-4", "vote 1 approve"])
+def test_command_that_waits_at_a_voter_succeeds_when_that_voter_is_removed(
+    make_cluster: MakeCluster, command: str
+) -> None:
+    cluster = make_cluster()
+    if command.startswith("vote"):
+        assert cluster.acp("admin", "voters", "remove", "node-4", "--node", "node-4").code == ExitCode.OK
+    options = "--wait", "--node", "node-4", "--dir", str(cluster.directory)
+    log = cluster.directory / "waiting.log"
+    waiting = acp_processes.start(*command.split(), *options, log=log)
+    try:
+        until(lambda: "prop-0001 needs" in log.read_text(), "the command waits")
+        with cluster.client() as client:
+            cluster.approve(client.get_proposal("prop-0001", node="node-4"))
+        assert waiting.wait(WAIT_SECONDS) == ExitCode.OK, log.read_text()
+    finally:
+        waiting.kill()
 
 
 @pytest.mark.slow

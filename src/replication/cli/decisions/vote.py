@@ -108,7 +108,7 @@ def _refuse_call(proposal: ProposalInfo) -> None:
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
-    """Poll a proposal until it is decided, and return it.
+    """Poll a proposal until it is decided, or until the client's only node is no longer a voter, and return it.
 
     Raises:
         UndecidedError: The proposal is still open `DEADLINE_GRACE_MS` after its deadline.
@@ -122,4 +122,13 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
         time.sleep(POLL_SECONDS)
         with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage
             proposal = client.get_proposal(proposal.id)
+        if not proposal.decided and _has_only_former_voters(client):
+            note(f"This node is no longer a voter. To read the result from the others, run: acp show {proposal.id}")
+            break
     return proposal
+
+
+def _has_only_former_voters(client: Client) -> bool:
+    """Return whether the client calls only nodes whose responses it rejects, as after a vote on one's own removal."""
+    names = {endpoint.voter_id for endpoint in client.endpoints}
+    return client.config.genesis is not None and names.isdisjoint(client.epoch_chain().latest.ids)

@@ -184,7 +184,7 @@ def propose_change(
             f"{proposal.id} was approved but conflicts with another change, so it was not applied. Run 'acp "
             "admin voters list' to see the current membership."
         )
-    epoch = client.voters().epoch
+    epoch = client.status().epoch  # Unlike other reads, this one also works at a node that the change has removed.
     message = f"Applied the change in {proposal.id}. The current epoch is {epoch}. {next_step}".strip()
     return CommandResult({"proposal_id": proposal.id, "epoch": epoch}, messages=message)
 
