@@ -76,6 +76,7 @@ def permits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]
     rules = replace(DEFAULT_RULES, approval=ApprovalRules(groups=groups))
     policy = PolicySettings(PolicyKind.FILE, str(POLICY), group="staff", min_approvals=1, min_rejections=1)
     with provisioned_cluster(directory / "c", start=False, rules=rules, policy=policy) as cluster:
+        cluster.acp("--version")  # The fork server starts with the first command, and must keep the true clock.
         try:
             with pytest.MonkeyPatch.context() as patch:
                 patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
