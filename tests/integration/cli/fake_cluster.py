@@ -218,10 +218,11 @@ class Service:
             return convert.to_message(value, response_type).SerializeToString()
 
         def respond(raw: bytes, context: Any) -> bytes:
-            self.enter(call.method, context)
-            response = write(method(read(raw), context))
             revision = 0 if self.node in self.state.withholding_epochs else len(self.state.epochs)
             trailers = [(EPOCH_REVISION_KEY, self.state.false_revisions.get(self.node, revision).to_bytes(8))]
+            context.set_trailing_metadata(trailers)  # For an error without details.
+            self.enter(call.method, context)
+            response = write(method(read(raw), context))
             if challenge := metadata_value(context.invocation_metadata(), CHALLENGE_KEY):
                 signed = response_input(self.state.genesis.cluster, self.node, call.path, challenge, raw, response)
                 trailers.append((SIGNATURE_KEY, self.key.sign(signed)))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -10,11 +12,13 @@ from typing import Any
 import grpc
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
+from tests.support.checkpoints import prepare
 from tests.support.recorder import Recorder
 
 from agent_consensus.formats.escape import RESULT_MARKER
 from replication.cli.common.main import ExitCode, main
 from replication.schema.epochs import UpdateRules
+from replication.storage.checkpoints import prune
 
 Verify = Callable[..., tuple[int, dict[str, Any]]]
 
@@ -119,6 +123,33 @@ def test_audit_verify_rejects_blocks_after_the_end_of_their_epoch(fake: FakeClus
     fake.state.epochs = recorder.epochs()
     code, results = verify("--node", "node-2")
     assert (code, results) == (ExitCode.VERIFICATION, {"node-2": ("invalid", 7)})
+
+
+def test_audit_verify_shows_each_nodes_progress_on_a_terminal(
+    fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    assert main(["audit", "verify", "--dir", str(fake.directory)]) == ExitCode.OK
+    shown = capsys.readouterr().err
+    assert all(re.search(rf"{voter}[^\r\n]*{SIZE}/{SIZE}", shown) for voter in fake.genesis.epoch.ids)
+
+
+def test_audit_verify_compares_an_archived_copy_with_complete_copies(
+    fake: FakeCluster, verify: Verify, capsys: pytest.CaptureFixture[str]
+) -> None:
+    builder = history(fake, "agent-1", "agent-2").builder
+    checkpoint = prepare(builder.store)
+    builder.decide("governance", "", by="node-1", evidence=checkpoint)
+    fake.state.exports = {voter: builder.export() for voter in builder.epoch.ids}
+    list(prune(builder.store))
+    fake.state.exports["node-2"] = builder.export()
+    assert main(["audit", "verify", "--dir", str(fake.directory), "--json"]) == ExitCode.OK
+    nodes = json.loads(capsys.readouterr().out)["nodes"]
+    assert len({(node["result"], node["entries"], node["head"]) for node in nodes}) == 1
+    assert [node["voter"] for node in nodes if f"block {checkpoint.height}" in node["detail"]] == ["node-2"]
+    del fake.state.exports["node-2"][2]  # A line of the checkpoint's state.
+    assert verify() == (ExitCode.VERIFICATION, except_for(node_2=("invalid", 0)))
 
 
 def test_audit_verify_reports_a_short_copy_as_behind(fake: FakeCluster, verify: Verify) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import grpc
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.issuer import free_address
@@ -74,6 +75,15 @@ def test_client_rejects_the_response_of_a_removed_voter_and_fails_over(fake: Fak
         client.summary()
         client.summary()
     assert [node for method, node in fake.calls if method == "GetSummary"] == ["node-1", "node-2", "node-2"]
+
+
+def test_client_learns_a_new_epoch_from_an_error(fake: FakeCluster) -> None:
+    remove(fake, "node-1")
+    fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE)
+    config = ClientConfig.from_directory(fake.directory).only("node-1")
+    with Client(config, rounds=1) as client, pytest.raises(UnavailableError):
+        client.propose("escalate")
+    assert stored(fake) == ALL[1:]
 
 
 @pytest.mark.parametrize("proofs", ["none", "malformed", "from another cluster"])
