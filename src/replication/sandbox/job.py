@@ -126,6 +126,7 @@ class Job:
             if not self._has_keyboard:  # The pseudo-terminal signals only its foreground.
                 self._send(Message.SIGNAL_GROUP, number)
         elif number == signal.SIGCONT:
+            self._received.discard(signal.SIGTSTP)  # `fg` can arrive before the report that the program has stopped.
             if self._terminal and self._terminal.is_taken and self._terminal.is_foreground():
                 self._terminal.take()  # After a SIGSTOP, the shell has restored its own settings.
             self._continue()
@@ -168,6 +169,8 @@ class Job:
         """Stop this process until it is continued. Return False if the kernel discarded the signal instead."""
         self._streams.flush()
         self._release_terminal()
+        if signal.SIGCONT in signal.sigpending():  # A stop signal would discard it, and no shell would send another.
+            return True
         os.kill(0 if whole_job else os.getpid(), number)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
         signal.pthread_sigmask(signal.SIG_BLOCK, {number})

@@ -170,6 +170,30 @@ while True: time.sleep(0.05)"""
     assert shell.exit_code() == 130
 
 
+# The supervisor reads SIGCHLD before SIGCONT, so SIGCONT is then still pending when it learns of the stop.
+@pytest.mark.parametrize("resume", ["fg", "kill -CHLD %1; fg"])
+def test_fg_before_supervisor_has_stopped_keeps_job_running(shell: Shell, resume: str) -> None:
+    program = """import os, signal, time
+stop = "touch stopping; until [ -e go ]; do sleep 0.02; done; kill -STOP $PPID; touch stopped"
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+signal.signal(signal.SIGTSTP, lambda *_: os.system(stop))
+signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"continued"))
+print("ready")
+while True: time.sleep(0.05)"""
+    shell.start(f"exec python -c '{program}'", "bash -c '{} </dev/null; exit 9'")
+    shell.expect("ready")
+    shell.type(CTRL_Z)
+    assert shell.exit_code() == 148  # The calling script stops at once.
+    until((shell.project.path / "stopping").exists)
+    shell.type("kill -STOP %1; touch go\n")  # This stands in for a busy host, which delays the supervisor.
+    until((shell.project.path / "stopped").exists)
+    shell.expect(PROMPT)
+    shell.type(f"{resume}\n")
+    shell.expect("continued")
+    shell.type(CTRL_C)
+    assert shell.exit_code() == 130
+
+
 def test_terminal_input_that_waits_at_exit_does_not_reach_shell(shell: Shell) -> None:
     shell.start("echo ready; until [ -e go ]; do sleep 0.02; done", "{} </dev/null")
     shell.expect("ready")
