@@ -90,7 +90,7 @@ def test_node_config_is_immutable() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is invalid: it must be 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "unknown key `listn`; valid keys are id, join_existing, listen, log, memory_mib, monitoring, peers",
+            "unknown key `listn`; valid keys are archive_dir, archive_mib, delete_old_archives, id, join_existing",
         ),
         ("policy = 'file'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
         ("pinned_keys = ['alice']\n" + HEAD, "got `array` - at `pinned_keys`"),

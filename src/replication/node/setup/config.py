@@ -31,6 +31,7 @@ from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import policy_paths
+from replication.storage.archives import DEFAULT_DIRECTORY
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
 """The maximum size of config.toml. A configuration with 100 peers takes less than 10 KiB."""
@@ -253,6 +254,22 @@ class NodeConfig:
     The node's caches and queues take their sizes from this value. The minimum is 264, plus 176 for each of
     `permits.workers`. The key can also be at the top of the settings file.
     """
+    archive_dir: str = DEFAULT_DIRECTORY
+    """The directory in which the node archives old blocks, absolute or relative to the node directory.
+
+    The node creates the directory. Give each node its own. The key can also be at the top of the settings file.
+    """
+    archive_mib: int = 2048
+    """The size limit of the archives in `archive_dir`, in MiB.
+
+    A node whose directory is full approves no checkpoint. The key can also be at the top of the settings file.
+    """
+    delete_old_archives: bool = False
+    """Whether the node deletes its oldest archives when `archive_dir` is full.
+
+    A flood can then erase the cluster's history, unless you copy the archives elsewhere. The key can also be at the top
+    of the settings file.
+    """
     settings_file: str | None = None
     """The file with this node's `[policy]` and any of the other tables, which is read at every start and reload.
 
@@ -264,6 +281,10 @@ class NodeConfig:
     def __post_init__(self) -> None:
         if self.settings_file is not None and not (self.settings_file and self.settings_file.isprintable()):
             reject_setting("settings_file", self.settings_file, "it must be the path of a file")
+        if not (self.archive_dir and self.archive_dir.isprintable()):
+            reject_setting("archive_dir", self.archive_dir, "it must be the path of a directory")
+        if not 1 <= self.archive_mib <= 2**30:
+            reject_setting("archive_mib", self.archive_mib, f"it must be an integer from 1 to {2**30}")
         _require_name("id", self.id)
         _require_address("listen", self.listen)
         check_pinned_keys(self.pinned_keys)

@@ -11,6 +11,7 @@
 | issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
+| archives/ | The archives of old blocks, unless config.toml names another path (mode 0700) |
 | node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
 | policy/ | The policy files and their Python checks, unless config.toml names another path |
 | policy-source.json | In a local cluster, the path from which policy/ was copied |
@@ -98,6 +99,10 @@ class NodeDirectory:
         credentials = (self.signing_key, self.tls_certificate, self.tls_key)
         self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
         """The files that must exist before a node can start."""
+
+    def archives(self, config: NodeConfig) -> Path:
+        """Return the archive directory that the node's configuration names."""
+        return self.path / config.archive_dir
 
 
 @dataclass(frozen=True, slots=True)
