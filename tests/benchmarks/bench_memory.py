@@ -32,7 +32,7 @@ def measure(mode: str, enforcers: int, upload_mib: int, memory_mib: int) -> str:
         else:
             verdicts = upload_from_many(cluster, enforcers, upload_mib, 1 if mode == "sequential" else enforcers)
         peaks = peak_mib(cluster)
-    outcomes = Counter(f"{verdict.value} {verdict.reason.partition(':')[0]:.30}" for verdict in verdicts)
+    outcomes = Counter(f"{verdict.value} {verdict.code}" for verdict in verdicts)
     return f"{mode}: {sum(peaks)} of {memory_mib} MiB (node {peaks[0]}, policy {sum(peaks[1:])}), {dict(outcomes)}"
 
 

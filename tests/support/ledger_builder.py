@@ -200,7 +200,7 @@ class LedgerBuilder:
         proofs = {}
         for voter in self.epoch.ids:
             if (value := values.get(voter, VerdictValue.REVIEW)) is not None:
-                verdict = PermitVerdict.to(request, 1, value, "", (self.epoch.number, self.height))
+                verdict = PermitVerdict.to(request, 1, value, "", position=(self.epoch.number, self.height))
                 proofs[voter] = SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)).proof(0)
         return Permit(request, proofs, review_key=REVIEW_KEY if request.review else "")
 

@@ -19,6 +19,7 @@ from replication.errors import UnavailableError
 from replication.node.verdicts.verdict_keeper import logged_verdict, search_with_rejected_reviews
 from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue, keep_arguments
+from replication.schema.records import VerdictCode
 from replication.storage import verdict_search
 from replication.storage.proofs import epoch_proofs
 from replication.storage.verdict_log import VerdictLog
@@ -73,11 +74,11 @@ class LoggedVoters:
         """Log a new call, and return its digest. `values` has each voter's verdict by its initial, or `-` for none."""
         return self.log(self.request(**fields), values)
 
-    def log(self, request: PermitRequest, values: str, reason: str = "") -> str:
+    def log(self, request: PermitRequest, values: str, reason: str = "", code: VerdictCode = VerdictCode.POLICY) -> str:
         keep_arguments(request)
         for (voter, log), letter in zip(self.logs.items(), values, strict=True):
             if letter != "-":
-                verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], reason)
+                verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], reason, code)
                 details = [] if voter in self.without_arguments else [request.details]
                 log.append(request.enforcer, [request.account], [verdict], self.now_ms, (), details)
         return request.digest

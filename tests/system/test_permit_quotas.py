@@ -84,7 +84,7 @@ def used(cluster: Cluster, quota: str) -> int:
 
 def outcomes(verdicts: list[PermitVerdict]) -> Counter[str]:
     """Count verdicts by value, and errors by cause."""
-    return Counter(item.reason.partition(":")[0] if item.value == "error" else item.value for item in verdicts)
+    return Counter(item.code if item.value == "error" else item.value for item in verdicts)
 
 
 def doctor(cluster: Cluster, role: str = "viewer") -> list[str]:

@@ -16,7 +16,7 @@ from replication.permits.objections import OBJECTIONS
 from replication.schema.call_details import conversation_id
 from replication.schema.epochs import Epoch
 from replication.schema.permits import PermitVerdict, VerdictValue, combined_verdict
-from replication.schema.records import Explanation, TallyCause
+from replication.schema.records import Explanation, TallyCause, VerdictCode
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict
 
@@ -110,6 +110,7 @@ class VoterVerdict:
     Attributes:
         value: The verdict's `PermitVerdict.effect`, or its `opinion` for a call in shadow mode.
         number: The number of the verdict in the voter's verdict log.
+        code: What caused the verdict.
     """
 
     voter: str
@@ -117,6 +118,7 @@ class VoterVerdict:
     reason: str = ""
     explanation: Explanation | None = None
     number: int = 0
+    code: VerdictCode = VerdictCode.POLICY
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +254,12 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     is_shadow = in_shadow > epoch.max_faulty
     shown = tuple(
         VoterVerdict(
-            voter, verdict.opinion if is_shadow else verdict.effect, verdict.reason, explanation, verdict.number
+            voter,
+            verdict.opinion if is_shadow else verdict.effect,
+            verdict.reason,
+            explanation,
+            verdict.number,
+            verdict.code,
         )
         for voter, (verdict, explanation) in sorted(verdicts.items())
     )

@@ -195,7 +195,7 @@ class _Policy:
             evaluation = limits.apply(call, evaluation)
             if evaluation.answer is Answer.ALLOW:
                 limits.count(call)
-            value, reason = judgment_of(evaluation)
+            value, reason, _ = judgment_of(evaluation)
             invalid = evaluation.reason if evaluation.answer is Answer.INVALID else ""
             yield Verdict(value.shown, reason, evaluation.findings, _failure(evaluation), invalid, seconds)
 

@@ -20,8 +20,6 @@ from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.permits import (
-    APPROVED_ELSEWHERE,
-    PENDING_ELSEWHERE,
     Permit,
     carried_proofs,
     carry,
@@ -36,6 +34,7 @@ from replication.schema.records import (
     PendingCall,
     Proposal,
     SaltedDigest,
+    VerdictCode,
     is_unopposed,
 )
 from replication.schema.voting_rules import ClusterRules
@@ -179,15 +178,19 @@ def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, st
     return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
 
 
-def claim_error(state: State, claim: Claim) -> str:
-    """Return why a call belongs to another replica, or an empty string. `claim` is a result of `Claim.within`."""
+def claim_error(state: State, claim: Claim) -> tuple[str, VerdictCode] | None:
+    """Return the reason and the code if a call belongs to another replica. `claim` is a result of `Claim.within`."""
     approved = state.approved_claim(claim.key)
     if approved is not None and approved.claim != claim:
-        return f"{APPROVED_ELSEWHERE} {approved.id}"
+        return (
+            f"another replica may have run this call with the approval in {approved.id}",
+            VerdictCode.APPROVED_ELSEWHERE,
+        )
     for digest in state.claims.get(claim.key, ()):
         if state.open[digest].proposal.claim != claim:
-            return f"{PENDING_ELSEWHERE} {state.open[digest].id}"
-    return ""
+            reason = f"another replica waits for the review of this call in {state.open[digest].id}"
+            return reason, VerdictCode.PENDING_ELSEWHERE
+    return None
 
 
 def find_call(state: State, request: str) -> OpenProposal | FinishedProposal | None:

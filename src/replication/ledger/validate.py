@@ -261,7 +261,7 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
         return TAKES_EFFECT
     # Two replicas can both have their verdicts before either call is committed.
     if proposal.claim is not None and (error := claim_error(state, proposal.claim)):
-        return _defer(Reason.REQUEST_ID_REUSED, error)
+        return _defer(Reason.REQUEST_ID_REUSED, error[0])
     return _check_slots(state, proposal) or TAKES_EFFECT
 
 

@@ -18,10 +18,7 @@ from replication.errors import (
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
-    APPROVED_ELSEWHERE,
     CARRIED_VALUES,
-    INVALID_CALL,
-    PENDING_ELSEWHERE,
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -31,7 +28,7 @@ from replication.schema.permits import (
     summarize_reasons,
     verdict_from_counts,
 )
-from replication.schema.records import is_unopposed
+from replication.schema.records import VerdictCode, is_unopposed
 
 MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
@@ -116,8 +113,8 @@ class VerdictCollector:
             self._reasons[voter] = verdict.reason
             if verdict.effect == _DENY:
                 self._denials[voter] = verdict.reason
-            elif verdict.is_invalid:
-                self._invalid[voter] = verdict.reason.removeprefix(f"{INVALID_CALL}: ")
+            elif verdict.code is VerdictCode.INVALID_CALL:
+                self._invalid[voter] = verdict.reason
         elif verdict.epoch < self.voters.repaired:
             self._reasons[voter] = "the voter has not yet applied the clock repair"
         elif verdict.height < self.newest_hold_height:
@@ -202,8 +199,8 @@ class VerdictCollector:
 
     def _kind_of_denial(self) -> type[PermitError]:
         """Return the class of the error. A model must not hear of another replica's call, which it would repeat."""
-        approved = sum(reason.startswith(APPROVED_ELSEWHERE) for reason in self._denials.values())
-        pending = sum(reason.startswith(PENDING_ELSEWHERE) for reason in self._denials.values())
+        codes = [verdict.code for verdict in self.objections.values() if verdict.value is _DENY]
+        approved, pending = codes.count(VerdictCode.APPROVED_ELSEWHERE), codes.count(VerdictCode.PENDING_ELSEWHERE)
         if approved + pending <= self.voters.max_faulty:
             return PermitDeniedError
         return AlreadyResumedError if approved > self.voters.max_faulty else PermitUnavailableError

@@ -69,6 +69,7 @@ class Evaluation:
         deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
         is_limited: Whether a limit covers the tool call. Only `LimitCounter.apply` sets this and `is_excess`.
         is_excess: Whether the tool call goes to review although it exceeds a limit.
+        exceeds_limit: Whether a limit causes the denial or the review. Only the node sets this, and never a policy.
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
@@ -85,6 +86,7 @@ class Evaluation:
     deny_cache_seconds: int = DENY_CACHE_SECONDS
     is_limited: bool = field(default=False, kw_only=True)
     is_excess: bool = field(default=False, kw_only=True)
+    exceeds_limit: bool = field(default=False, kw_only=True)
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)
     grants: tuple[int, ...] = ()

@@ -63,6 +63,7 @@ from replication.schema.records import (
     Signature,
     Tool,
     TranscriptHead,
+    VerdictCode,
     WithdrawalHash,
 )
 from replication.schema.secrets import find_secrets, mask_json, unmask_json
@@ -79,21 +80,8 @@ MINUTE_MS: Final = 60_000
 PROBE_NAME: Final = "acp-doctor"
 """The enforcement point and the agent that a probe names."""
 
-PROBE_PASSED: Final = "the probe passed; it authorizes nothing; policy: "
-"""The start of the reason of the `deny` verdict on a probe that met no problem. The policy's answer follows."""
-
-UNAUTHORIZED_AGENT: Final = "unauthorized_agent"
-"""The start of the reason of the `error` verdict on an agent that the enforcement point's TLS certificate omits."""
-
 _EMPTY: Final = Raw(b"{}")
 _MASKED_FIELDS: Final = ("arguments", "context", "request")
-
-INVALID_CALL: Final = "invalid_call"
-"""The start of the reason of the `error` verdict on a call that the policy cannot judge, and that no retry cures."""
-
-PENDING_ELSEWHERE: Final = "another replica waits for the review of this call in"
-APPROVED_ELSEWHERE: Final = "another replica may have run this call with the approval in"
-"""The starts of the reasons of the `deny` verdicts on a call that another replica has claimed."""
 
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
@@ -341,6 +329,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
             explain that value. It is None outside shadow mode, and for a call that a hold denies.
         excess: Whether a `review` verdict tells the approvers that the call exceeds a limit.
         grants: The proposal numbers of the grants that gave a value of the call its origin.
+        code: What caused the verdict, or in shadow mode the `shadow` value. `reason` says the same for people.
     """
 
     number: Number
@@ -357,6 +346,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     shadow: VerdictValue | None = None
     excess: bool = False
     grants: GrantNumbers = ()
+    code: VerdictCode = VerdictCode.POLICY
 
     @classmethod
     def to(
@@ -365,10 +355,11 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         number: int,
         value: VerdictValue,
         reason: str,
+        code: VerdictCode = VerdictCode.POLICY,
+        *,
         position: tuple[int, int] = (0, 0),
         excerpt: Excerpt | None = None,
         shadow: VerdictValue | None = None,
-        *,
         excess: bool = False,
         grants: tuple[int, ...] = (),
     ) -> PermitVerdict:
@@ -377,14 +368,15 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         `position` is the verdict's epoch and height.
         """
         digest = "" if excerpt is None else excerpt.digest
-        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow, excess, grants)
+        reason = reason[:MAX_REASON]
+        return cls(number, *request.subject, value, reason, *position, digest, shadow, excess, grants, code)
 
     @property
     def effect(self) -> VerdictValue:
         """The `shown` value of the verdict. An `unauthorized_agent` error is a denial, which no retry cures."""
         if self.value == "limited":  # Faster than `shown`, which matters for each logged verdict.
             return VerdictValue.ALLOW
-        return VerdictValue.DENY if self.reason and self.is_unauthorized else self.value
+        return VerdictValue.DENY if self.is_unauthorized else self.value
 
     @property
     def opinion(self) -> VerdictValue:
@@ -400,14 +392,9 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         return VERDICT_RANKS[self.value], self.number
 
     @property
-    def is_invalid(self) -> bool:
-        """Whether the voter's policy found the call invalid."""
-        return self.reason.startswith(INVALID_CALL) and self.value is VerdictValue.ERROR
-
-    @property
     def is_unauthorized(self) -> bool:
         """Whether the enforcement point may not name `agent`. The verdict is then not about that agent."""
-        return self.reason.startswith(UNAUTHORIZED_AGENT) and self.value is VerdictValue.ERROR
+        return self.code == "unauthorized_agent" and self.value is VerdictValue.ERROR
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
@@ -547,6 +534,7 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         None if verdict.shadow is None else verdict.shadow.value,
         verdict.excess,
         verdict.grants,
+        verdict.code,
     )
 
 
@@ -569,6 +557,7 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
                 None if carried.shadow is None else VerdictValue(carried.shadow),
                 carried.excess,
                 carried.grants,
+                carried.code,
             ),
             carried.index,
             carried.size,

@@ -335,6 +335,44 @@ def is_unopposed(value: str, shadow: str | None) -> bool:
     return value in ("allow", "limited") and shadow in (None, "allow")
 
 
+class VerdictCode(StrEnum):
+    """What caused a verdict. Programs read the code, and never the reason, which can quote an attacker.
+
+    The node selects the code. No text of a policy or of a tool call can select one.
+    """
+
+    POLICY = "policy"
+    """The verdict is the policy's answer. Records omit this default."""
+    HOLD = "hold"
+    """A hold, such as a quarantine or a restriction, denies the call or sends it to review."""
+    LIMIT = "limit"
+    """The call would exceed a limit."""
+    PENDING_ELSEWHERE = "pending_elsewhere"
+    """Another replica waits for the review of the call."""
+    APPROVED_ELSEWHERE = "approved_elsewhere"
+    """The call was approved for another replica, which may have run it."""
+    PROBE_PASSED = "probe_passed"
+    """The request is a probe that met no problem. The reason is the policy's answer."""
+    INVALID_REQUEST = "invalid_request"
+    """The request is for another cluster, or its arguments are not canonical JSON."""
+    INVALID_CALL = "invalid_call"
+    """The policy cannot judge the call, for example because an argument is missing or opaque. No retry cures that."""
+    UNAUTHORIZED_AGENT = "unauthorized_agent"
+    """The enforcement point's TLS certificate does not name the agent."""
+    CLOCK_SKEW = "clock_skew"
+    """The clocks of the enforcement point and the node differ too much."""
+    QUEUE_QUOTA = "queue_quota"
+    """Too many of the account's requests wait for the policy."""
+    CPU_QUOTA = "cpu_quota"
+    """The account's arguments take too long to parse."""
+    POLICY_QUOTA = "policy_quota"
+    """The account or its enforcement point has used too much of the policy's CPU time."""
+    POLICY_OVERLOADED = "policy_overloaded"
+    """The request expired while it waited for the policy."""
+    POLICY_FAILED = "policy_failed"
+    """The policy raised an exception, crashed, timed out or could not reach its server."""
+
+
 class CarriedVerdict(CanonicalStruct, frozen=True):
     """A voter's signed verdict inside a proposal, without the fields that the proposal already contains.
 
@@ -354,6 +392,7 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     shadow: Literal["allow", "limited", "deny", "review", "error"] | None = None
     excess: bool = False
     grants: GrantNumbers = ()
+    code: VerdictCode = VerdictCode.POLICY
 
 
 class Claim(CanonicalStruct, frozen=True):

@@ -498,7 +498,7 @@ class VerdictLog:
             names = None
             for verdict, record in items:
                 if subtree.enforcer != PROBES:
-                    agent = "" if verdict.reason and verdict.is_unauthorized else verdict.agent
+                    agent = "" if verdict.is_unauthorized else verdict.agent
                     effect = verdict.effect
                     if (current := (agent, verdict.tool, effect, verdict.shadow)) != names:
                         names = current

@@ -18,8 +18,8 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
 from replication.crypto.merkle import Tree, leaf_hash
-from replication.schema.permits import UNAUTHORIZED_AGENT, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
-from replication.schema.records import LoggedExcerpt
+from replication.schema.permits import VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
+from replication.schema.records import LoggedExcerpt, VerdictCode
 from replication.storage.verdict_index import PROBES, agent_terms, details_of, line_of, request_key, term, time_of
 from replication.storage.verdict_log import REJECTED_ENTRY, guarded
 
@@ -155,7 +155,7 @@ class _Search:
         self._tool = b'"tool":' + encode(query.tool) if query.tool else b""
         self._values = [b':"%b"' % value.encode() for value in VerdictValue if value.shown in query.values] or [b""]
         if VerdictValue.DENY in query.values:
-            self._values.append(UNAUTHORIZED_AGENT.encode())
+            self._values.append(VerdictCode.UNAUTHORIZED_AGENT.encode())
         groups = (
             [term("value", value) for value in query.values],
             [term("tool", query.tool)] if query.tool else [],

@@ -37,8 +37,8 @@ from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.crypto.keys import SigningKey
 from replication.schema.genesis import Genesis
-from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
-from replication.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause
+from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
+from replication.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause, VerdictCode
 from replication.verify.genesis_file import load_genesis
 from replication.verify.permits import LogExcerpt
 
@@ -276,7 +276,7 @@ class Service:
     def probe_permit(self, request: messages.ProbePermitRequest, _context: Any) -> messages.PermitProbe:
         cluster = self.state.genesis.cluster
         probe = probe_request(cluster, request.nonce, request.requested_ms)
-        verdicts = (PermitVerdict.to(probe, 1, VerdictValue.DENY, PROBE_PASSED),)
+        verdicts = (PermitVerdict.to(probe, 1, VerdictValue.DENY, "", VerdictCode.PROBE_PASSED),)
         signed = SignedVerdicts.by(self.key, cluster, verdicts)
         problem = messages.PermitProblem("queue_quota", 1, self.state.answered, self.state.answered)
         return messages.PermitProbe(encode(signed), messages.PermitHealth(problems=(problem,)))

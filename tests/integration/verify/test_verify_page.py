@@ -38,7 +38,7 @@ from replication.gate.gate import Gate
 from replication.schema.epochs import Remove, RepairClock
 from replication.schema.genesis import build_genesis, parse_genesis
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of, withdrawal_hash
-from replication.schema.records import Claim, Revoke
+from replication.schema.records import Claim, Revoke, VerdictCode
 from replication.schema.recovery import CarriedHold, Predecessor, number_holds
 from replication.schema.status_list import StatusList
 from replication.schema.voting_rules import ClusterRules
@@ -188,7 +188,19 @@ def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verd
     builder = LedgerBuilder(key=real_key)
     request = builder.request()
     excerpt = excerpt_of(request, explanation("Request: pay the rent"))
-    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt, VerdictValue.DENY, grants=(7,)),)
+    verdicts = (
+        PermitVerdict.to(
+            request,
+            1,
+            VerdictValue.REVIEW,
+            "",
+            position=(0, 0),
+            excerpt=excerpt,
+            shadow=VerdictValue.DENY,
+            grants=(7,),
+            code=VerdictCode.LIMIT,
+        ),
+    )
     proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
     proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))
     builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))

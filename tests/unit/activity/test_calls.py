@@ -26,7 +26,8 @@ from replication.api import messages
 from replication.errors import UnavailableError, UsageError
 from replication.node.verdicts import verdict_keeper
 from replication.schema.epochs import Add, Replace
-from replication.schema.permits import MINUTE_MS, UNAUTHORIZED_AGENT, PermitVerdict, VerdictValue
+from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
+from replication.schema.records import VerdictCode
 from replication.ui.ocsf import ocsf_event
 
 EVERY_CALL = CallFilter()
@@ -363,8 +364,8 @@ def test_follow_calls_with_permit_collected_over_several_polls_yields_the_allowe
 def test_list_calls_with_unauthorized_agent_attributes_the_call_to_the_enforcement_point(voters: LoggedVoters) -> None:
     real = voters.request(agent="victim")
     voters.log(real, "-aaa")
-    voters.log(real, "e---", UNAUTHORIZED_AGENT)  # Only a Byzantine voter reports this.
-    voters.log(voters.request(agent="victim", requested_ms=5), "eeee", UNAUTHORIZED_AGENT)
+    voters.log(real, "e---", code=VerdictCode.UNAUTHORIZED_AGENT)  # Only a Byzantine voter reports this.
+    voters.log(voters.request(agent="victim", requested_ms=5), "eeee", code=VerdictCode.UNAUTHORIZED_AGENT)
     forged = listed(voters)[-1]
     assert (forged.agent, forged.claimed_agent, forged.time_ms) == ("", "victim", voters.now_ms)
     assert confirmed(listed(voters, CallFilter(agent="victim"))) == [real.digest]
@@ -372,7 +373,7 @@ def test_list_calls_with_unauthorized_agent_attributes_the_call_to_the_enforceme
 
 
 def test_views_with_unauthorized_agent_count_the_call_as_denied(voters: LoggedVoters) -> None:
-    forged = voters.log(voters.request(agent="victim"), "eeee", UNAUTHORIZED_AGENT)
+    forged = voters.log(voters.request(agent="victim"), "eeee", code=VerdictCode.UNAUTHORIZED_AGENT)
     skewed = voters.log(voters.request(), "eeee", "clock_skew")
     voters.now_ms += MINUTE_MS
     assert confirmed(listed(voters, DENIED)) == confirmed(followed(voters, DENIED)) == [forged]

@@ -74,7 +74,7 @@ def calls_with_findings(builder: LedgerBuilder, length: int) -> None:
     excerpts = tuple(excerpt_of(request, explanation(longest_message(number))) for number in range(4))
     proofs = {}
     for (voter, key), excerpt in zip(builder.keys.items(), excerpts, strict=True):
-        verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt)
+        verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", position=(0, 0), excerpt=excerpt)
         proofs[voter] = SignedVerdicts.by(key, request.cluster, (verdict,)).proof(0)
     approve_slowly(builder, builder.pending_call(Permit(request, proofs, excerpts=excerpts), by=builder.epoch.ids[0]))
 

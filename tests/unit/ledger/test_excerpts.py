@@ -64,7 +64,7 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
     for voter, text in zip(builder.epoch.ids, texts, strict=True):
         excerpt = excerpt_of(request, explanation(text)) if text else None
         verdict = PermitVerdict.to(
-            request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, (2**46, 2**46), excerpt
+            request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, position=(2**46, 2**46), excerpt=excerpt
         )
         batch = SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,), (excerpt,) if excerpt else ())
         collector.add(voter, batch, 0)
@@ -196,7 +196,14 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
     request = builder.request("a" * 256, tool="\0" * 256, enforcer="e" * 64)
     excerpt = excerpt_of(request, explanation(longest_message()))
     verdict = PermitVerdict.to(
-        request, 2**52, REVIEW, "\0" * 200, (2**52, 2**52), excerpt, REVIEW, grants=(2**52,) * MAX_GRANTS_PER_CALL
+        request,
+        2**52,
+        REVIEW,
+        "\0" * 200,
+        position=(2**52, 2**52),
+        excerpt=excerpt,
+        shadow=REVIEW,
+        grants=(2**52,) * MAX_GRANTS_PER_CALL,
     )
     batch = SignedVerdicts((verdict,) * MAX_ITEMS, bytes(64), (excerpt,) * MAX_ITEMS)
     assert len(encode(batch)) <= MAX_VERDICTS_BYTES
@@ -205,7 +212,7 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
 def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_path: Path) -> None:
     request = LedgerBuilder().request()
     excerpt = excerpt_of(request, explanation("a\tb\n" * 150))
-    verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", (0, 0), excerpt)
+    verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", position=(0, 0), excerpt=excerpt)
     crashed = VerdictLog(tmp_path / "log")
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log = VerdictLog(tmp_path / "log")
@@ -222,7 +229,7 @@ def test_verdict_log_stores_no_passage_and_still_proves_the_findings(tmp_path: P
         excerpt_of(request, replace(explanation("Pay."), passages=(Passage("a file", "", (PassagePart(text),)),)))
         for text in ("hunter2", "other")
     )
-    verdict = PermitVerdict.to(request, 1, REVIEW, "", (0, 0), excerpt)
+    verdict = PermitVerdict.to(request, 1, REVIEW, "", position=(0, 0), excerpt=excerpt)
     log = VerdictLog(tmp_path / "log")
     log.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log.close()

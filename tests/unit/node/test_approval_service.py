@@ -160,7 +160,7 @@ def test_call_without_its_excerpt_enters_no_batch_but_can_be_withdrawn() -> None
     driver = LedgerDriver(ClusterRules())
     request = driver.builder.request(key="secret")
     excerpt = excerpt_of(request, explanation("Pay."))
-    verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt)
+    verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", position=(0, 0), excerpt=excerpt)
     collector = VerdictCollector(request, driver.builder.epoch)
     for voter in driver.builder.epoch.ids:
         collector.add(voter, SignedVerdicts.by(driver.builder.keys[voter], request.cluster, (verdict,), (excerpt,)), 0)

@@ -68,7 +68,9 @@ class Node:
         proofs = {}
         for voter, word in zip(builder.epoch.ids, verdicts.split(), strict=True):
             value = VerdictValue(word.replace("excess", "review"))
-            verdict = PermitVerdict.to(request, 1, value, "", (builder.epoch.number, 0), excess=word == "excess")
+            verdict = PermitVerdict.to(
+                request, 1, value, "", position=(builder.epoch.number, 0), excess=word == "excess"
+            )
             proofs[voter] = SignedVerdicts.by(builder.keys[voter], builder.genesis.cluster, (verdict,)).proof(0)
         proposal = builder.pending_call(Permit(request, proofs))
         builder.block(builder.batch(proposal))
@@ -289,7 +291,7 @@ def test_limit_in_shadow_mode_rejects_nothing(node: Node) -> None:
 def test_vote_on_an_automatic_call_whose_grant_has_ended_is_a_rejection(node: Node) -> None:
     builder = node.builder
     request = builder.request(arguments=Raw(encode({"amount": 1})))
-    verdict = PermitVerdict.to(request, 1, VerdictValue.LIMITED, "", (builder.epoch.number, 0), grants=(999,))
+    verdict = PermitVerdict.to(request, 1, VerdictValue.LIMITED, "", position=(builder.epoch.number, 0), grants=(999,))
     proofs = {
         voter: SignedVerdicts.by(builder.keys[voter], builder.genesis.cluster, (verdict,)).proof(0)
         for voter in builder.epoch.ids

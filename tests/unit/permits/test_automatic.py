@@ -50,7 +50,7 @@ class ScriptedVoters(PermitEnforcer):
         self.fate = self.fates.pop(0)
         builder = self.builder
         value = VerdictValue.DENY if self.fate == "denied" else VerdictValue.LIMITED
-        verdict = PermitVerdict.to(collector.request, 1, value, "", (builder.epoch.number, builder.height))
+        verdict = PermitVerdict.to(collector.request, 1, value, "", position=(builder.epoch.number, builder.height))
         for voter in builder.epoch.ids:
             collector.add(voter, SignedVerdicts.by(builder.keys[voter], self._cluster, (verdict,)), 0)
 

@@ -8,25 +8,28 @@ from tests.support.ledger_builder import LedgerBuilder
 from replication.errors import AlreadyResumedError, PermitDeniedError, PermitUnavailableError
 from replication.permits.collector import VerdictCollector
 from replication.schema.permits import (
-    APPROVED_ELSEWHERE,
-    PENDING_ELSEWHERE,
     PermitVerdict,
     SignedVerdicts,
     VerdictValue,
 )
+from replication.schema.records import VerdictCode
 
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize(
     ("second", "expected"),
-    [(APPROVED_ELSEWHERE, AlreadyResumedError), (PENDING_ELSEWHERE, PermitUnavailableError), ("no", PermitDeniedError)],
+    [
+        (VerdictCode.APPROVED_ELSEWHERE, AlreadyResumedError),
+        (VerdictCode.PENDING_ELSEWHERE, PermitUnavailableError),
+        (VerdictCode.POLICY, PermitDeniedError),
+    ],
 )
-def test_reported_approval_needs_a_second_voter(second: str, expected: type[Exception]) -> None:
+def test_reported_approval_needs_a_second_voter(second: VerdictCode, expected: type[Exception]) -> None:
     builder = LedgerBuilder()
     request = builder.request()
     collector = VerdictCollector(request, builder.epoch)
-    for voter, reason in ("m1", APPROVED_ELSEWHERE), ("m2", second):
-        verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, reason)
+    for voter, code in ("m1", VerdictCode.APPROVED_ELSEWHERE), ("m2", second):
+        verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "another replica may have run this call", code)
         collector.add(voter, SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,)), 0)
     with pytest.raises(expected):
         collector.permit()

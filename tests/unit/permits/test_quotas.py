@@ -16,11 +16,12 @@ from replication.admin.doctor.doctor_permits import ProbeResult, check_probe, di
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
-from replication.node.core.permit_evaluator import PermitEvaluator, describe_evaluation
+from replication.node.core.permit_evaluator import PermitEvaluator, probe_judgment
 from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, RequestPool
 from replication.policy.engine import failed_evaluation
 from replication.policy.evaluation import Answer, Evaluation
-from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
+from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
+from replication.schema.records import VerdictCode
 
 CLUSTER = "ab" * 32
 NOW = 10**12
@@ -118,14 +119,26 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
     key = SigningKey.generate()
     request = probe_request(CLUSTER, "nonce", NOW)
 
-    def failure(signer: SigningKey = key, nonce: str = "nonce", reason: str = PROBE_PASSED) -> str:
-        verdict = PermitVerdict.to(replace(request, call_id=nonce), 1, VerdictValue.DENY, reason)
+    def failure(signer: SigningKey = key, nonce: str = "nonce", code: VerdictCode = VerdictCode.PROBE_PASSED) -> str:
+        verdict = PermitVerdict.to(replace(request, call_id=nonce), 1, VerdictValue.DENY, "probe_passed", code)
         response = PermitProbe(encode(SignedVerdicts.by(signer, CLUSTER, (verdict,))), PermitHealth())
         return check_probe(request, response, key.public_key).failure
 
     assert not failure()
-    assert all([failure(SigningKey.generate()), failure(nonce="old"), failure(reason=""), failure(reason="late")])
+    assert all(
+        [
+            failure(SigningKey.generate()),
+            failure(nonce="old"),
+            failure(code=VerdictCode.POLICY),
+            failure(code=VerdictCode.HOLD),
+        ]
+    )
     assert check_probe(request, PermitProbe(b"", PermitHealth()), key.public_key).failure
+
+
+def answered(evaluation: Evaluation) -> ProbeResult:
+    _, answer, code = probe_judgment(evaluation)
+    return ProbeResult("", answer=answer, code=code)
 
 
 @pytest.mark.parametrize(
@@ -137,8 +150,8 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
         (ProbeResult("", PermitHealth((QuotaUsage("audit_log_client", 8, 10),))), ["warning"]),
         (ProbeResult("", PermitHealth(roots_left_ms=0)), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
-        (ProbeResult("", answer=describe_evaluation(failed_evaluation("", "raised KeyError"))), ["warning"]),
-        (ProbeResult("", answer=describe_evaluation(Evaluation(Answer.REVIEW, "no rule matched"))), []),
+        (answered(failed_evaluation("", "raised KeyError")), ["warning"]),
+        (answered(Evaluation(Answer.REVIEW, "policy_failed: no rule matched")), []),
         (ProbeResult("the node is not signing"), ["critical", "warning"]),
     ],
 )

@@ -150,10 +150,11 @@ def test_restriction_with_withheld_commit_certificate_already_denies() -> None:
 def test_review_verdict_names_the_restriction_and_the_policys_cause() -> None:
     evaluator = PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "restricted"))
     request = request_for(CLUSTER, NOW)
-    assert evaluator.verdict(request, ALLOWED, NOW) == ("review", "restricted")
+    assert evaluator.verdict(request, ALLOWED, NOW) == ("review", "restricted", "hold")
     assert evaluator.verdict(request, Evaluation(Answer.REVIEW, "no rule matched"), NOW) == (
         "review",
         "restricted; no rule matched",
+        "hold",
     )
 
 

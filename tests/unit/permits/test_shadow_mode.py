@@ -13,13 +13,14 @@ from tests.support.permits import request_for, signed
 
 from replication._util.codec import MalformedError, encode
 from replication.activity.outcomes import decide_calls
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, is_due_to_policy
 from replication.node.core.verdict_memory import VerdictMemory
 from replication.node.verdicts.permit_quotas import PolicyBudget
 from replication.node.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, combined_verdict
+from replication.schema.records import VerdictCode
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict, LogStatus
 
@@ -76,10 +77,10 @@ def test_shadow_verdict_is_allow_unless_a_hold_applies(
 
 
 def test_shadow_verdict_on_exhausted_policy_quota_still_applies_holds(evaluator: PermitEvaluator) -> None:
-    error = Problem.POLICY_QUOTA.error("in debt")
+    error = Judgment.error(VerdictCode.POLICY_QUOTA, "in debt")
     assert is_due_to_policy(error)
-    assert evaluator.in_shadow_mode(call(), error) == ((ALLOW, error.reason), "error")
-    assert evaluator.in_shadow_mode(call(agent="held"), error) == ((DENY, "held"), None)
+    assert evaluator.in_shadow_mode(call(), error) == ((ALLOW, error.reason, error.code), "error")
+    assert evaluator.in_shadow_mode(call(agent="held"), error) == ((DENY, "held", "hold"), None)
 
 
 def test_shadow_mode_does_not_apply_to_invalid_or_unauthorized_requests(evaluator: PermitEvaluator) -> None:

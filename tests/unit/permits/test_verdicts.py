@@ -20,15 +20,16 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUn
 from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
-    Problem,
     hold_reason,
     is_repeatable,
     judgment_of,
     manual_evaluation,
 )
 from replication.permits.collector import VerdictCollector
+from replication.policy.checks.findings import Finding
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, read_request
+from replication.schema.records import VerdictCode
 
 CLUSTER = "ab" * 32
 NOW = 10**12
@@ -85,14 +86,14 @@ def test_permit_precheck_with_fixed_name_above_the_tls_certificate_refuses(evalu
     parent, own, child = (
         evaluator.precheck(call(agent="crew/2/search", fixed_parts=parts), ["crew/2"], NOW, 5000) for parts in (1, 2, 3)
     )
-    assert (parent and Problem.of(parent), own, child) == (Problem.UNAUTHORIZED, None, None)
+    assert (parent and parent.code, own, child) == (VerdictCode.UNAUTHORIZED_AGENT, None, None)
 
 
 def test_allow_verdict_requires_policy_approval_and_no_hold(evaluator: PermitEvaluator) -> None:
     for amount, answer in enumerate(Answer):
         expected = answer.value if answer in ("allow", "deny", "review") else "error"
         assert evaluator.verdict(call(amount), Evaluation(answer), NOW).value == expected
-    assert evaluator.verdict(call(agent="crew/closed"), ALLOWED, NOW) == ("deny", "closed")
+    assert evaluator.verdict(call(agent="crew/closed"), ALLOWED, NOW) == ("deny", "closed", "hold")
 
 
 def test_manual_policy_with_opaque_argument_finds_the_call_invalid() -> None:
@@ -102,7 +103,7 @@ def test_manual_policy_with_opaque_argument_finds_the_call_invalid() -> None:
 
 def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> None:
     evaluator.verdict(call(), DENIED, NOW)
-    assert evaluator.verdict(call(), ALLOWED, NOW + 99_999) == ("deny", "too much")
+    assert evaluator.verdict(call(), ALLOWED, NOW + 99_999) == ("deny", "too much", "policy")
     assert (
         evaluator.verdict(call(901), ALLOWED, NOW + 99_999)[0]
         == evaluator.verdict(call(), ALLOWED, NOW + 100_000)[0]
@@ -163,6 +164,15 @@ def test_call_is_invalid_only_if_a_correct_voter_says_so(answers: str, error: ty
         collector.add(voter, SignedVerdicts.by(builder.keys[voter], CLUSTER, (verdict,)), 0)
     with pytest.raises(error, match="my reason"):
         collector.permit()
+
+
+@pytest.mark.parametrize("text", VerdictCode)
+def test_verdict_code_with_any_text_of_the_policy_depends_only_on_its_answer(text: str) -> None:
+    answers = Answer.ALLOW, Answer.REVIEW, Answer.DENY, Answer.INVALID, Answer.ERROR
+    findings = (Finding(text, text, True),)
+    judgments = [judgment_of(Evaluation(answer, f"{text}: quoted", findings)) for answer in answers]
+    assert [judgment.code for judgment in judgments] == ["policy", "policy", "policy", "invalid_call", "policy_failed"]
+    assert not PermitVerdict.to(call(), 1, VerdictValue.ERROR, text, VerdictCode.POLICY_FAILED).is_unauthorized
 
 
 def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:

@@ -15,7 +15,8 @@ from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
 from replication.api.renewal import describe_seconds
 from replication.node.core.permit_evaluator import Problem
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PROBE_PASSED, PermitRequest, SignedVerdicts
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitRequest, SignedVerdicts, VerdictValue
+from replication.schema.records import VerdictCode
 
 FULL_RATIO: Final = 0.8
 """The use of a quota at which the doctor reports a warning. The chart's `files/alerts.yaml` uses the same limit."""
@@ -33,13 +34,16 @@ _LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or red
 _PENDING_ADVICE: Final = "Decide the calls with acp approve, or quarantine the agent to close its calls."
 
 _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
-    Problem.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),
-    Problem.UNAUTHORIZED: ("permit requests for agents that the TLS certificate does not name", _AGENT_ADVICE),
-    Problem.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
-    Problem.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
-    Problem.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
-    Problem.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
-    Problem.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
+    VerdictCode.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),
+    VerdictCode.UNAUTHORIZED_AGENT: (
+        "permit requests for agents that the TLS certificate does not name",
+        _AGENT_ADVICE,
+    ),
+    VerdictCode.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
+    VerdictCode.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
+    VerdictCode.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
+    VerdictCode.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
+    VerdictCode.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
     Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),
     Problem.VERDICTS_DROPPED: ("verdicts dropped early because the verdict log is full", _LOG_ADVICE),
     Problem.RECORDING_FAILED: ("tool calls that were not recorded", "Read the node's log, and check its disk."),
@@ -71,12 +75,14 @@ class ProbeResult:
         health: The state that the node reported, or None if the node did not respond.
         answer: The policy's answer to the probe, or an empty string if the probe failed.
         refusals: What the voter reported that it cannot propose.
+        code: The code of the voter's verdict, or None without a valid verdict.
     """
 
     failure: str
     health: PermitHealth | None = None
     answer: str = ""
     refusals: tuple[Refusal, ...] = ()
+    code: VerdictCode | None = None
 
 
 def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes) -> ProbeResult:
@@ -88,16 +94,19 @@ def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes
     verdict = batch.verdicts[0]
     if not verdict.is_about(request) or not batch.verifies(request.cluster, public_key):
         return ProbeResult("the verdict is not signed with the voter's key for this probe", response.health)
-    if not verdict.reason.startswith(PROBE_PASSED):
-        return ProbeResult(verdict.reason or "no reason", response.health)
-    return ProbeResult("", response.health, verdict.reason.removeprefix(PROBE_PASSED))
+    if verdict.value is not VerdictValue.DENY or verdict.code not in (
+        VerdictCode.PROBE_PASSED,
+        VerdictCode.POLICY_FAILED,
+    ):
+        return ProbeResult(verdict.reason or "no reason", response.health, code=verdict.code)
+    return ProbeResult("", response.health, verdict.reason, code=verdict.code)
 
 
 def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
     """Return a line for each distinct answer that the voters' policies gave to the probe, except for failures."""
     nodes: dict[str, list[str]] = {}
     for node, probe in sorted(probes.items()):
-        if probe.answer and probe.answer.partition(": ")[0] != Problem.POLICY_FAILED:
+        if probe.answer and probe.code is not VerdictCode.POLICY_FAILED:
             nodes.setdefault(probe.answer, []).append(node)
     return [
         f"Permit probe passed on {', '.join(names)}. The probe is a test call without a transcript, so any verdict is "
@@ -123,12 +132,11 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
         )
     for node, probe in probes.items():
         if probe.failure:
-            _, advice = _PROBLEMS.get(probe.failure.partition(":")[0], ("", "Read the node's log, and run acp status."))
+            _, advice = _PROBLEMS.get(probe.code or "", ("", "Read the node's log, and run acp status."))
             yield Finding(Severity.WARNING, node, f"the permit probe failed: {probe.failure.rstrip('.')}", advice)
-        problem, _, summary = probe.answer.partition(": ")
-        if problem == Problem.POLICY_FAILED:
+        elif probe.code is VerdictCode.POLICY_FAILED:
             advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
-            yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {summary}", advice)
+            yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {probe.answer}", advice)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
 
@@ -141,7 +149,7 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             yield Finding(Severity.WARNING, node, message, advice)
     for problem in health.problems:
         # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
-        if problem.cause in _PROBLEMS and problem.cause != Problem.POLICY_FAILED:
+        if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             yield Finding(Severity.WARNING, node, message, advice)

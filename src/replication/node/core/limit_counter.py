@@ -136,6 +136,7 @@ class LimitCounter:
             deny_cache_seconds=0,
             is_limited=is_enforced,
             is_excess=is_enforced and not is_denied,
+            exceeds_limit=True,
         )
 
     def _is_counted(self, digest: str, totals: LimitTotals) -> bool:

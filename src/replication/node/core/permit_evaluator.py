@@ -28,45 +28,33 @@ from replication.policy.checks.secrets import HIDDEN_ADDRESS
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.connections import CONNECT
-from replication.schema.permits import INVALID_CALL, UNAUTHORIZED_AGENT, PermitRequest, VerdictValue, read_object
-from replication.schema.records import MAX_REASON
+from replication.schema.permits import PermitRequest, VerdictValue, read_object
+from replication.schema.records import MAX_REASON, VerdictCode
 from replication.schema.secrets import has_masks, hides_address, texts_of
 from replication.schema.status_list import Hold
 
 
 class Judgment(NamedTuple):
-    """The value and the reason of a verdict that is not signed yet."""
+    """The value, the reason and the code of a verdict that is not signed yet."""
 
     value: VerdictValue
     reason: str
+    code: VerdictCode = VerdictCode.POLICY
 
     @classmethod
     def held(cls, hold: Hold) -> Judgment:
         """Return the denial of a tool call by an agent that a hold blocks."""
-        return cls(VerdictValue.DENY, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
+        return cls(VerdictValue.DENY, f"{hold.proposal_id} decided to {hold.action} {hold.target}", VerdictCode.HOLD)
+
+    @classmethod
+    def error(cls, code: VerdictCode, explanation: str) -> Judgment:
+        """Return an `error` verdict. Its reason repeats the code, which people look up in the troubleshooting guide."""
+        return cls(VerdictValue.ERROR, f"{code}: {explanation}", code)
 
 
 class Problem(StrEnum):
-    """Something that went wrong with a permit request. The reason of an `error` verdict starts with its problem."""
+    """Something that went wrong with a permit request, and that is not the code of its verdict."""
 
-    INVALID_REQUEST = "invalid_request"
-    """The request is for another cluster, or its arguments are not canonical JSON."""
-    INVALID_CALL = INVALID_CALL
-    """The policy cannot judge the call, for example because an argument is missing or opaque."""
-    UNAUTHORIZED = UNAUTHORIZED_AGENT
-    """The enforcement point's TLS certificate does not name the agent."""
-    CLOCK_SKEW = "clock_skew"
-    """The clocks of the enforcement point and the node differ too much."""
-    QUEUE_QUOTA = "queue_quota"
-    """Too many of the account's requests wait for the policy."""
-    CPU_QUOTA = "cpu_quota"
-    """The account's arguments take too long to parse."""
-    POLICY_QUOTA = "policy_quota"
-    """The account or its enforcement point has used too much of the policy's CPU time."""
-    POLICY_OVERLOADED = "policy_overloaded"
-    """The request expired while it waited for the policy."""
-    POLICY_FAILED = "policy_failed"
-    """The policy raised an exception, crashed, timed out or could not reach its server."""
     TRANSCRIPT_MISSING = "transcript_missing"
     """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
     VERDICTS_DROPPED = "verdicts_dropped"
@@ -74,39 +62,47 @@ class Problem(StrEnum):
     RECORDING_FAILED = "recording_failed"
     """A tool call was not recorded, because the disk failed or was too slow. The verdict is not affected."""
 
-    def error(self, explanation: str) -> Judgment:
-        """Return the `error` verdict for this problem."""
-        return Judgment(VerdictValue.ERROR, f"{self}: {explanation}")
 
-    @classmethod
-    def of(cls, error: Judgment) -> Problem:
-        """Return the problem that caused an `error` verdict."""
-        return cls(error.reason.partition(":")[0])
+_REQUEST_ERRORS: Final = (
+    VerdictCode.INVALID_REQUEST,
+    VerdictCode.UNAUTHORIZED_AGENT,
+    VerdictCode.CLOCK_SKEW,
+    VerdictCode.CPU_QUOTA,
+)
+"""The codes of the errors that keep a node from validating a request. They do not depend on the policy."""
 
+_POLICY_ERRORS: Final = (
+    VerdictCode.INVALID_CALL,
+    VerdictCode.QUEUE_QUOTA,
+    VerdictCode.POLICY_QUOTA,
+    VerdictCode.POLICY_OVERLOADED,
+    VerdictCode.POLICY_FAILED,
+)
 
-_REQUEST_PROBLEMS: Final = (Problem.INVALID_REQUEST, Problem.UNAUTHORIZED, Problem.CLOCK_SKEW, Problem.CPU_QUOTA)
-"""The problems that keep a node from validating a request. They do not depend on the policy."""
+PROBLEM_CAUSES: Final = (*_REQUEST_ERRORS, *_POLICY_ERRORS, *Problem)
+"""The causes by which a node counts its problems with permit requests."""
 
 
 def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
     """Return whether an outcome is the policy's result, or an error that a lack of policy capacity caused."""
     if isinstance(outcome, Evaluation):
         return True
-    return outcome.value is VerdictValue.ERROR and Problem.of(outcome) not in _REQUEST_PROBLEMS
+    return outcome.code in _POLICY_ERRORS
 
 
 def judgment_of(evaluation: Evaluation) -> Judgment:
     """Return the verdict that a policy's evaluation of a tool call gives, apart from holds and shadow mode."""
+    code = VerdictCode.LIMIT if evaluation.exceeds_limit else VerdictCode.POLICY
     match evaluation.answer:
         case Answer.ALLOW:
             return Judgment(VerdictValue.LIMITED if evaluation.is_limited else VerdictValue.ALLOW, evaluation.reason)
         case Answer.DENY:
-            return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call")
+            return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call", code)
         case Answer.REVIEW:
-            return Judgment(VerdictValue.REVIEW, evaluation.reason or "the policy asked for review")
+            return Judgment(VerdictValue.REVIEW, evaluation.reason or "the policy asked for review", code)
         case Answer.INVALID:
-            return Problem.INVALID_CALL.error(evaluation.reason)
-    return Problem.POLICY_FAILED.error(evaluation.reason)
+            return Judgment(VerdictValue.ERROR, evaluation.reason, VerdictCode.INVALID_CALL)
+    return Judgment.error(VerdictCode.POLICY_FAILED, evaluation.reason)
 
 
 def manual_evaluation(request: PermitRequest) -> Evaluation:
@@ -174,17 +170,19 @@ class PermitEvaluator:
         # The TLS certificate must cover the fixed name, which selects the policy file, the limits and the count of
         # attacks. Otherwise the enforcement point of a sub-agent could use those of a parent.
         if request.account not in agents and set(lineage(request.account)).isdisjoint(agents):
-            return Problem.UNAUTHORIZED.error(
+            return Judgment.error(
+                VerdictCode.UNAUTHORIZED_AGENT,
                 f"the TLS certificate of {request.enforcer} does not name this agent, whose fixed name is "
-                f"{request.account}"
+                f"{request.account}",
             )
         if request.cluster != self._cluster:
-            return Problem.INVALID_REQUEST.error("the request is for another cluster")
+            return Judgment.error(VerdictCode.INVALID_REQUEST, "the request is for another cluster")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
-            return Problem.CLOCK_SKEW.error(
+            return Judgment.error(
+                VerdictCode.CLOCK_SKEW,
                 f"the request time differs from the node's clock by {(request.requested_ms - now_ms) / 1000:+.0f} "
-                "s; check the clocks of both hosts"
+                "s; check the clocks of both hosts",
             )
         return None
 
@@ -223,7 +221,8 @@ class PermitEvaluator:
             return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
         policy_cause = judgment.reason if judgment.value is VerdictValue.REVIEW else ""
-        return Judgment(VerdictValue.REVIEW, "; ".join(filter(None, (restricted[1], policy_cause))))
+        code = VerdictCode.LIMIT if evaluation.exceeds_limit else VerdictCode.HOLD
+        return Judgment(VerdictValue.REVIEW, "; ".join(filter(None, (restricted[1], policy_cause))), code)
 
     def in_shadow_mode(self, request: PermitRequest, judgment: Judgment) -> tuple[Judgment, VerdictValue | None]:
         """Return the verdict to sign instead of a judgment that is due to the policy, and its `shadow` field.
@@ -234,18 +233,18 @@ class PermitEvaluator:
         if held := self._held(request, restricted):
             return held, None
         if restricted is None:
-            return Judgment(VerdictValue.ALLOW, judgment.reason), judgment.value
+            return Judgment(VerdictValue.ALLOW, judgment.reason, judgment.code), judgment.value
         if _hides_address(request):
             return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS), None
         is_explained = judgment.value is VerdictValue.REVIEW
         reason = judgment.reason if is_explained else f"{restricted[1]}; {judgment.reason}"
-        return Judgment(VerdictValue.REVIEW, reason), judgment.value
+        return Judgment(VerdictValue.REVIEW, reason, judgment.code), judgment.value
 
     def _held(self, request: PermitRequest, restricted: tuple[VerdictValue, str] | None) -> Judgment | None:
         """Return the denial that a hold causes, or None. Such a denial is not counted against the agent."""
         if reason := self._hold_reason(request.agent):
-            return Judgment(VerdictValue.DENY, reason)
-        return Judgment(*restricted) if restricted is not None and restricted[0] is VerdictValue.DENY else None
+            return Judgment(VerdictValue.DENY, reason, VerdictCode.HOLD)
+        return Judgment(*restricted, VerdictCode.HOLD) if restricted and restricted[0] is VerdictValue.DENY else None
 
     def remembered(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> Judgment | None:
         """Return the verdict on a retry of a denied call, which counts as another denial, or None.
@@ -277,12 +276,13 @@ def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Tr
     )
 
 
-def describe_evaluation(evaluation: Evaluation) -> str:
-    """Describe the policy's answer to a probe. If the policy failed, the text starts with `Problem.POLICY_FAILED`."""
+def probe_judgment(evaluation: Evaluation) -> Judgment:
+    """Return the denial of a probe that has reached the policy. Its reason is the policy's answer or failure."""
     if evaluation.answer is Answer.ERROR:
         summary = evaluation.diagnostics[0].summary if evaluation.diagnostics else evaluation.reason
-        return f"{Problem.POLICY_FAILED}: {summary}"
-    return f"{evaluation.answer} ({evaluation.reason})" if evaluation.reason else evaluation.answer.value
+        return Judgment(VerdictValue.DENY, summary, VerdictCode.POLICY_FAILED)
+    answer = f"{evaluation.answer} ({evaluation.reason})" if evaluation.reason else evaluation.answer.value
+    return Judgment(VerdictValue.DENY, answer, VerdictCode.PROBE_PASSED)
 
 
 def hold_reason(core: Core, agent: str) -> str:

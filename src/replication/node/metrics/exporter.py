@@ -39,7 +39,7 @@ from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, Po
 from replication.consensus import VoteValue
 from replication.crypto.pki import expiry, lifetime
 from replication.node.core.call_counts import Cause
-from replication.node.core.permit_evaluator import Problem
+from replication.node.core.permit_evaluator import PROBLEM_CAUSES
 from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
 from replication.node.runtime.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
@@ -345,7 +345,7 @@ _SNAPSHOT_METRICS: Final = (
         "whose transcript was late, invalid or over a quota. verdicts_dropped counts the verdicts "
         "that the full verdict log dropped before their retention period ended. recording_failed counts the "
         "tool calls that are missing from the node's recordings.",
-        lambda node: {cause.value: node.permit_problems[cause] for cause in Problem},
+        lambda node: {cause.value: node.permit_problems[cause] for cause in PROBLEM_CAUSES},
         label="cause",
     ),
     _gauge(

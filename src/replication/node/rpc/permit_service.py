@@ -34,10 +34,10 @@ from replication.node.core.permit_evaluator import (
     Judgment,
     PermitEvaluator,
     Problem,
-    describe_evaluation,
     hold_reason,
     is_due_to_policy,
     manual_evaluation,
+    probe_judgment,
 )
 from replication.node.core.restrictions import RestrictionLookup
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
@@ -69,7 +69,6 @@ from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
     PROBE_NAME,
-    PROBE_PASSED,
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
@@ -81,7 +80,7 @@ from replication.schema.permits import (
     read_envelope,
     unmask_request,
 )
-from replication.schema.records import MAX_ITEMS, Excerpt
+from replication.schema.records import MAX_ITEMS, Excerpt, VerdictCode
 from replication.schema.transcript_cache import TranscriptPool
 from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
@@ -113,12 +112,22 @@ TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 """The fraction of a permit's lifetime for which a request waits for its transcript."""
 
 _OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
-_INVALID: Final = Problem.INVALID_REQUEST.error("the call is not in canonical JSON, or its secrets are not masked")
-_TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
-_IN_DEBT: Final = Problem.POLICY_QUOTA.error("recent requests took too much of the policy's CPU time; retry later")
-_QUEUE_FULL: Final = Problem.QUEUE_QUOTA.error("too many of the agent's requests wait for the policy; retry later")
-_OVERLOADED: Final = Problem.POLICY_OVERLOADED.error("the request expired while it waited for the policy")
-_TOO_SLOW: Final = Problem.POLICY_OVERLOADED.error("the policy did not answer within half of the permit's lifetime")
+_INVALID: Final = Judgment.error(
+    VerdictCode.INVALID_REQUEST, "the call is not in canonical JSON, or its secrets are not masked"
+)
+_TOO_EXPENSIVE: Final = Judgment.error(
+    VerdictCode.CPU_QUOTA, "the agent's requests take too much of the node's time; retry later"
+)
+_IN_DEBT: Final = Judgment.error(
+    VerdictCode.POLICY_QUOTA, "recent requests took too much of the policy's CPU time; retry later"
+)
+_QUEUE_FULL: Final = Judgment.error(
+    VerdictCode.QUEUE_QUOTA, "too many of the agent's requests wait for the policy; retry later"
+)
+_OVERLOADED: Final = Judgment.error(VerdictCode.POLICY_OVERLOADED, "the request expired while it waited for the policy")
+_TOO_SLOW: Final = Judgment.error(
+    VerdictCode.POLICY_OVERLOADED, "the policy did not answer within half of the permit's lifetime"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -651,7 +660,7 @@ class PermitService:
         del stream.ready[:MAX_ITEMS]
         excerpts: dict[str, Excerpt] = {}
         verdicts = tuple([
-            PermitVerdict.to(request, number, *self._judge_probe(request, outcome), position)
+            PermitVerdict.to(request, number, *self._judge_probe(request, outcome), position=position)
             if stream.prober
             else self._verdict(request, number, outcome, now_ms, position, excerpts)
             for number, (request, _, outcome) in enumerate(batch, self.log.next_number(now_ms))
@@ -677,8 +686,8 @@ class PermitService:
         if request.claim is not None and is_due_to_policy(outcome):
             claim = request.claim.within(request.enforcer)
             for state in reversed(self._states):
-                if reason := claim_error(state, claim):
-                    return Judgment(VerdictValue.DENY, reason)
+                if conflict := claim_error(state, claim):
+                    return Judgment(VerdictValue.DENY, *conflict)
         if not isinstance(outcome, Evaluation):
             return outcome
         outcome = self._core.grants.apply(self._states, request, outcome, now_ms)
@@ -706,13 +715,15 @@ class PermitService:
             excerpts[excerpt.digest] = excerpt
         excess = isinstance(outcome, Evaluation) and outcome.is_excess and judgment.value is VerdictValue.REVIEW
         grants = outcome.grants if isinstance(outcome, Evaluation) else ()
-        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow, excess=excess, grants=grants)
+        return PermitVerdict.to(
+            request, number, *judgment, position=position, excerpt=excerpt, shadow=shadow, excess=excess, grants=grants
+        )
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):
             outcome = self._evaluator.verdict(request, outcome, now_ms)
         if outcome.value is VerdictValue.ERROR:
-            self.problems.add(Problem.of(outcome), request.enforcer, request.account)
+            self.problems.add(outcome.code, request.enforcer, request.account)
         return outcome
 
     def _count_denial(self, request: PermitRequest, evaluation: Evaluation) -> None:
@@ -728,13 +739,13 @@ class PermitService:
         if not isinstance(outcome, Evaluation):
             return outcome
         if outcome.is_lost:
-            return Problem.POLICY_FAILED.error(outcome.reason)
+            return Judgment.error(VerdictCode.POLICY_FAILED, outcome.reason)
         if reason := self._hold_reason(EVERY_TARGET):
-            return Judgment(VerdictValue.DENY, f"all agents are blocked: {reason}")
+            return Judgment(VerdictValue.DENY, f"all agents are blocked: {reason}", VerdictCode.HOLD)
         restricted = self._restriction_on(EVERY_TARGET, request.tool)
         if restricted is not None and restricted[0] is VerdictValue.DENY:
-            return Judgment(*restricted)
-        return Judgment(VerdictValue.DENY, f"{PROBE_PASSED}{describe_evaluation(outcome)}")
+            return Judgment(*restricted, VerdictCode.HOLD)
+        return probe_judgment(outcome)
 
     def _begin_turn(self) -> int:
         """Check that this node may sign verdicts, and return the current time.

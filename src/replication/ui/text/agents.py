@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -19,7 +18,7 @@ from replication.activity.history import ValueHistory
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
 from replication.api.renewal import describe_seconds
 from replication.schema.permits import VerdictValue
-from replication.schema.records import ELLIPSIS
+from replication.schema.records import ELLIPSIS, VerdictCode
 from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.grants import format_end
 from replication.ui.text.labels import label
@@ -33,8 +32,6 @@ NEVER_SEEN: Final = "The voters have no record of a call by this agent. You can 
 ARGUMENTS_OFF: Final = (
     "New calls show no arguments or conversations, because the voters set permits.log_arguments = false."
 )
-
-_NEXT_FINDING: Final = re.compile(r"; (?=[\w-]+: |also [\w-]+(?:, |$))")
 
 
 def agent_label(name: str) -> Escaped:
@@ -80,7 +77,11 @@ def call_reason(call: Call) -> str:
     voters: dict[str, list[str]] = {}
     for verdict in call.verdicts:
         if verdict.value is not VerdictValue.ALLOW and verdict.reason:
-            voters.setdefault(_NEXT_FINDING.split(verdict.reason)[0], []).append(verdict.voter)
+            findings = (
+                verdict.explanation.findings if verdict.explanation and verdict.code is not VerdictCode.HOLD else ()
+            )
+            reason = f"{findings[0].check}: {findings[0].reason}" if findings else verdict.reason
+            voters.setdefault(reason, []).append(verdict.voter)
     reason, names = max(voters.items(), key=lambda item: len(item[1]), default=("", []))
     return f"{names[0]}: {reason}" if len(names) == 1 < len(call.verdicts) else reason
 
