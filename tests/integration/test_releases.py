@@ -1,4 +1,4 @@
-"""Every release is compatible with what `tests.support.release` saved for 0.3.0 and later releases."""
+"""Every release is compatible with what `tests.support.release` saved, and refuses what is older."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from pathlib import Path
 
 import pytest
 from tests.support.compatibility import broken_api, broken_formats
+from tests.support.real_cluster import run_acp
 from tests.support.release import FORMATS, RELEASES, VOTER
 
 from replication import __version__
+from replication.cli.common.main import ExitCode
 from replication.crypto.keys import SigningKey
+from replication.errors import VerificationError
 from replication.ledger.application import VotingApplication
 from replication.node.core import Core
 from replication.node.setup.config import read_config
-from replication.node.setup.directory import NodeDirectory, open_node_dir
-from replication.schema.genesis import GenesisError
+from replication.node.setup.directory import NodeDirectory
 from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.sidecar.native import openapi_document
 from replication.storage.database import Store
@@ -28,9 +30,13 @@ from replication.storage.verdict_search import VerdictQuery, search
 from replication.verify import verify_certificate, verify_export
 from replication.verify.genesis_file import load_genesis
 
+OBSOLETE = RELEASES.parent / "obsolete" / "0.3.0"
+"""Files of the last release with protocol version 1. The export has only its first lines."""
+
 
 def test_current_release_has_sample_node_directory_and_changelog_entry() -> None:
-    assert (RELEASES / __version__).is_dir()
+    assert (RELEASES / __version__).is_dir() or OBSOLETE.name == __version__
+    assert any(RELEASES.iterdir())
     changelog = RELEASES.parents[2] / "deploy/docs/reference/changelog.md"
     assert f"## {__version__}:" in changelog.read_text(encoding="utf-8")
 
@@ -114,17 +120,38 @@ def test_api_comparison_accepts_only_prose_and_optional_fields(old: str, new: st
     assert (not list(broken_api(json.loads(released), json.loads(released.replace(old, new))))) is is_compatible
 
 
-def test_node_directory_of_version_0_2_0_is_refused_and_left_unchanged(tmp_path: Path) -> None:
-    node_dir = NodeDirectory(shutil.copytree(RELEASES.parent / "obsolete" / "0.2.0", tmp_path / "node-1"))
-    for file in node_dir.required:  # The sample has no keys or TLS certificates.
+@pytest.mark.parametrize(
+    "command",
+    [
+        "node run --node-dir ./old/node-2",
+        "node backup ./new.backup --data-only --node-dir ./old/node-2",
+        "node restore ./old/backup --node-dir ./restored",
+        "up --dir ./old",
+        "dev --dir ./old",
+        "verify ./old/certificate.json --genesis ./old/genesis.json",
+        "verify ./old/export.jsonl --genesis ./old/genesis.json",
+    ],
+)
+def test_files_of_version_0_3_0_are_refused_and_left_unchanged(command: str, tmp_path: Path) -> None:
+    old = shutil.copytree(OBSOLETE, tmp_path / "old")
+    node_dir = NodeDirectory(shutil.copytree(OBSOLETE, old / VOTER))
+    for file in (*node_dir.required, node_dir.ledger):  # The sample has no keys, TLS certificates or database.
         file.parent.mkdir(exist_ok=True)
         file.touch()
+    header = {"created_ms": 1, "genesis": node_dir.genesis.read_text("utf-8"), "height": 0, "type": "backup"}
+    (old / "backup").write_text(json.dumps(header, separators=(",", ":")) + "\n\n", "utf-8")
     before = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")}
 
-    with (
-        pytest.raises(GenesisError, match=r"created before version 0\.3\.0.*create a new cluster"),
-        open_node_dir(node_dir.path),
-    ):
-        pass
+    result = run_acp(*(word.replace("./", f"{tmp_path}/") for word in command.split()))
 
+    assert result.code == ExitCode.OPERATOR
+    assert "release 0.3.0 or earlier" in " ".join(result.err.split())
     assert {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")} == before
+
+
+def test_records_of_version_0_3_0_with_a_current_genesis_file_are_from_another_cluster() -> None:
+    genesis = load_genesis(max(RELEASES.iterdir()) / "genesis.json")
+    with pytest.raises(VerificationError, match="another cluster"):
+        verify_certificate((OBSOLETE / "certificate.json").read_bytes(), genesis)
+    with pytest.raises(VerificationError, match="another cluster"):
+        verify_export((OBSOLETE / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)

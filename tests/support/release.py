@@ -1,7 +1,8 @@
 """The generator of the small node directory that all later releases must be able to open.
 
-Run it with `python -m tests.support.release`. The output is the directory of a real node, without its keys and TLS
-certificates, which are standard PEM files. Beside it are the descriptions of the record formats and the HTTP API.
+`python -m tests.support.release` replaces `tests/vectors/releases/unreleased`. The output is the directory of a real
+node, without its keys and TLS certificates, which are standard PEM files. Beside it are the descriptions of the record
+formats and the HTTP API.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ from msgspec import json
 from tests.support.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
-from replication import __version__
 from replication._util.codec import encode
 from replication.errors import PermitPendingError
 from replication.sidecar.native import openapi_document
@@ -57,12 +57,13 @@ def permit_by_an_approver(cluster: Cluster) -> None:
 
 
 def main() -> None:
-    """Write the compatibility fixture of the current release.
+    """Write the compatibility fixture of the current formats.
 
     The fixture contains a hold, an epoch change, a view change, a decision that awaits execution, an open proposal with
     a vote, an approver and a permit.
     """
-    directory = RELEASES / __version__
+    directory = RELEASES / "unreleased"
+    shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     shutil.copy(FORMATS, directory)
     (directory / "openapi.json").write_bytes(json.format(openapi_document()) + b"\n")

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 """The newest version of the messages, records and execution rules that this release supports.
 
 A release that extends any of them increments the version. It neither sends nor accepts the extension until the
 cluster's `ClusterRules.protocol_version` has been raised too.
 """
+
+OLDEST_PROTOCOL_VERSION: Final = 2
+"""The oldest version that this release can read. Clusters of release 0.3 and earlier have version 1."""
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
 """The largest gRPC message that a node accepts. It must fit a page of blocks that ends with a maximum-size block."""

@@ -25,8 +25,8 @@ from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
-_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?"|^    "audit_log_mib_per_day":', re.MULTILINE)
-"""The type tags of version 0.1.0, and a voting rule that every genesis file of version 0.2.0 has."""
+_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?"|^    "protocol_version": 1\b', re.MULTILINE)
+"""The type tags of release 0.1, and the protocol version of releases 0.2 and 0.3."""
 
 
 class GenesisError(OperatorError, reason="GENESIS_INVALID"):
@@ -139,9 +139,10 @@ def parse_genesis(raw: bytes) -> Genesis:
     """
     if _OBSOLETE_FORMAT.search(raw):
         raise GenesisError(
-            "the genesis file was created before version 0.3.0, so this version cannot read the cluster's directories "
-            "and records. Nothing was changed. Keep the old version to verify the old records, and create a new "
-            "cluster in another directory with `acp up`, `acp init` or `acp admin issuer create`."
+            "the cluster was created by release 0.3.0 or earlier (protocol version 1), so this release cannot read its "
+            "directories, backups and records. Nothing was changed. Use the old release to run that cluster and to "
+            "verify its records, or create a new cluster in another directory with `acp dev --dir`, `acp up`, "
+            "`acp init` or `acp admin issuer create`."
         )
     try:
         document = decode_pretty(raw, GenesisDocument)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
+from replication._util.limits import OLDEST_PROTOCOL_VERSION
 from replication._util.names import is_id
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, GOVERNANCE, PERMIT, ApprovalRules
 from replication.consensus.model import ProposalAction
@@ -145,7 +146,7 @@ class ClusterRules:
 
     An archive leaves the calls that were approved within this time on the nodes.
     """
-    protocol_version: int = 1
+    protocol_version: int = OLDEST_PROTOCOL_VERSION
     """The protocol version that all voters use, whichever software release they run.
 
     A governance change can raise the version by one, and can never lower it.
@@ -167,7 +168,7 @@ class ClusterRules:
         _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
         self._require_retention()
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
-        _require_range("protocol_version", self.protocol_version, 1, 65_535)
+        _require_range("protocol_version", self.protocol_version, OLDEST_PROTOCOL_VERSION, 65_535)
         if GRANT in self.approval.actions:
             raise ValueError(f"a grant has the voting rules of a call. Set approval.actions.{PERMIT}, not {GRANT}")
         _ = self.voting  # validates the per-action thresholds

@@ -294,19 +294,19 @@ def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
     asyncio.run(work())
 
 
-@pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
+@pytest.mark.parametrize("wrong", ["cluster", "version", "obsolete version", "voter"])
 def test_peer_stream_with_mismatched_handshake_is_rejected(
     wrong: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
-            if wrong == "version":
-                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION + 2)
+            if wrong.endswith("version"):
+                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION + 2 if wrong == "version" else 1)
             else:
                 a.links.keys = replace(a.keys, cluster="00" * 32) if wrong == "cluster" else replace(a.keys, voter="c")
             a.connect(b)
             a.links.send("b", command(1))
-            words = {"cluster": "genesis file", "version": "release", "voter": "certificate"}[wrong]
+            words = {"cluster": "genesis file", "voter": "certificate"}.get(wrong, "release")
             await until(lambda: "no connection to peer" in caplog.text and words in caplog.text)
             assert (a.connected, b.received) == ([], [])
 

@@ -90,7 +90,7 @@ def test_accepted_voting_rules_can_always_be_changed_again() -> None:
     accepted = 0
     other = json.loads(encode(ClusterRules(max_active_proposals=77)))
     for rules in all_rules():
-        if rules.get("protocol_version") == 1:  # Replace the default with the cluster's current version.
+        if rules.get("protocol_version") == 2:  # Replace the default with the cluster's current version.
             rules = {**rules, "protocol_version": builder.epoch.rules.protocol_version}
         if try_update_rules(builder, rules):
             accepted += 1
@@ -199,8 +199,8 @@ def test_governance_change_check_reports_unexpected_exception_as_error_message(m
     assert "ZeroDivisionError" in (change_error(builder.application.state, proposal) or "")
 
 
-@pytest.mark.parametrize("version", [1, 4])
+@pytest.mark.parametrize("version", [2, 5])
 def test_protocol_version_cannot_decrease_or_skip(version: int) -> None:
-    builder = LedgerBuilder(rules=ClusterRules(protocol_version=2))
+    builder = LedgerBuilder(rules=ClusterRules(protocol_version=3))
     with pytest.raises(ChangeError, match=r"protocol_version must be \d+ or \d+"):
         apply_change(builder.epoch, UpdateRules(ClusterRules(protocol_version=version)), builder.genesis.nonce)

@@ -128,9 +128,9 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
     "more approvals than the group has": ("rules.approval", _approval({"g": ["n1"]}, {"g": 2}), "from 1 to 1"),
     "a default that is written out": ("executors", [], "canonical|reformatted"),
     "an empty name": ("name", "", "printable"),
-    "first obsolete format": ("type", "genesis", "created before version 0.3.0"),
-    "second obsolete format": ("type", "genesis-2", "created before version 0.3.0"),
-    "third obsolete format": ("type", "genesis-3", "created before version 0.3.0"),
+    "first obsolete format": ("type", "genesis", "release 0.3.0 or earlier"),
+    "second obsolete format": ("type", "genesis-2", "release 0.3.0 or earlier"),
+    "third obsolete format": ("type", "genesis-3", "release 0.3.0 or earlier"),
 }  # fmt: skip
 
 

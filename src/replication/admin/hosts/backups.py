@@ -282,7 +282,7 @@ def _parse_header(file: Path, line: bytes) -> tuple[_BackupHeader, Genesis]:
         header = decode(line, _BackupHeader)
         return header, parse_genesis(header.genesis.encode())
     except (MalformedError, OperatorError) as error:
-        raise BackupError(f"{file} is not a valid acp backup: {error}") from error
+        raise BackupError(f"{file} is not a backup that this release can read: {error}") from error
 
 
 def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, str]:

@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, decode
-from replication._util.limits import PROTOCOL_VERSION
+from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from replication._util.ratelimit import RateLimiter
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
@@ -240,13 +240,14 @@ class PeerService:
             raise RequestRejectedError(
                 RpcReason.MALFORMED_MESSAGE, f"A peer stream must have a Hello message in its metadata {HELLO_KEY}"
             ) from None
-        if abs(hello.version - PROTOCOL_VERSION) > 1:  # Adjacent releases both support the cluster's active version.
+        # Adjacent releases both support the cluster's active version.
+        if abs(hello.version - PROTOCOL_VERSION) > 1 or hello.version < OLDEST_PROTOCOL_VERSION:
             raise RequestRejectedError(
                 RpcReason.WRONG_PROTOCOL_VERSION,
                 (
                     f"{sender} uses protocol version {hello.version}, but this node uses version "
-                    f"{PROTOCOL_VERSION}. Upgrade all nodes to one release before you upgrade any node to the "
-                    "next."
+                    f"{PROTOCOL_VERSION}. Run the same release on both nodes. A cluster of release 0.3.0 or earlier "
+                    "cannot be upgraded."
                 ),
             )
         if hello.cluster != self._keys.cluster:

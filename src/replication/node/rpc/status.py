@@ -162,7 +162,7 @@ class RpcReason(StrEnum):
     """
 
     WRONG_PROTOCOL_VERSION = "WRONG_PROTOCOL_VERSION"
-    """The protocol versions of two nodes differ by more than 1.
+    """The protocol versions of two nodes differ by more than 1, or one node runs release 0.3.0 or earlier.
 
     Upgrade all nodes to one release before you upgrade any node to the next.
     """
