@@ -3,7 +3,7 @@
     python -m tests.benchmarks.bench_archive
 
 The history is older than the ledger remembers, and the same number of decisions follows it in both cases. Times are
-CPU time.
+CPU time. The last lines show the size of a decision certificate after 1 and after 100 checkpoints.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable
 from unittest.mock import patch
 
-from tests.support.checkpoints import prepare
+from tests.support.checkpoints import archive_all, prepare
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
 from replication.admin.hosts.backups import _stored_lines
 from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.storage.checkpoints import prune
 from replication.storage.database import Store
-from replication.verify import verify_export
+from replication.verify import verify_certificate, verify_export
 
 HISTORIES = (512, 4096)
 REMAINING = 100
@@ -55,7 +55,23 @@ def measure(history: int) -> None:
     print(f"  archived, with {REMAINING} later decisions: {describe(builder)}")
 
 
+def measure_certificate(checkpoints: int) -> None:
+    builder = LedgerBuilder(key=real_key)
+    for _ in range(checkpoints):
+        builder.block(after_ms=DAY_MS)
+        archive_all(builder)
+    builder.decide()
+    certificate = builder.certificate(builder.store.state.proposals)
+    verification = cpu_ms(lambda: verify_certificate(certificate, builder.genesis))
+    print(
+        f"After {checkpoints} checkpoints: certificate {len(certificate):,} bytes, verification {verification:.0f} ms"
+    )
+    print(f"  {describe(builder)}")
+
+
 if __name__ == "__main__":
     with patch("replication.schema.genesis.check_ca"):  # The builder's genesis file has no certificate authority.
         for length in HISTORIES:
             measure(length)
+        for count in 1, 100:
+            measure_certificate(count)

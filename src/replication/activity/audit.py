@@ -17,7 +17,8 @@ from replication.consensus.model import Decision
 from replication.errors import NotFoundError, RemoteError, ResponseError
 from replication.schema.permits import Permit
 from replication.verify import CertificateReport, EpochChain, verify_certificate
-from replication.verify.permits import LogExcerpt, PermitAudit, check_excerpt
+from replication.verify.epochs import EpochProof
+from replication.verify.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
 
 
 async def audit_calls(panel: VoterPanel, calls: Sequence[Call]) -> PermitAudit:
@@ -51,6 +52,8 @@ async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[P
 async def _download(
     panel: VoterPanel, numbers: Sequence[tuple[str, int]], calls: Iterable[Call], permits: Sequence[Permit]
 ) -> PermitAudit:
+    checkpoints: dict[tuple[int, int], EpochProof] = {}
+
     async def prove(voter: str) -> list[LogExcerpt]:
         await panel.client.follow_epochs(panel.epochs, node=voter)
         wanted = sorted({number for owner, number in numbers if owner == voter})
@@ -58,7 +61,7 @@ async def _download(
         for start in range(0, len(wanted), DEFAULT_PAGE_SIZE):
             missing = set(wanted[start : start + DEFAULT_PAGE_SIZE])
             while missing:  # A node limits the work for one response.
-                proven = await _prove(panel, voter, tuple(sorted(missing)))
+                proven = await _prove(panel, voter, tuple(sorted(missing)), checkpoints)
                 returned = {verdict.number for excerpt in proven for verdict, _ in excerpt.verdicts}
                 if not returned:
                     break
@@ -68,11 +71,19 @@ async def _download(
 
     excerpts = tuple(excerpt for proven in (await panel.ask(prove)).values() for excerpt in proven)
     certificates = await _certificates(panel.client, calls, panel.problems)
-    return PermitAudit(host_time_ms(), tuple(panel.epochs.proofs), excerpts, tuple(permits), certificates)
+    newest = checkpoints[max(checkpoints)] if checkpoints else None
+    return PermitAudit(host_time_ms(), tuple(panel.epochs.proofs), excerpts, tuple(permits), certificates, newest)
 
 
-async def _prove(panel: VoterPanel, voter: str, numbers: tuple[int, ...]) -> list[LogExcerpt]:
-    excerpts = [decode(raw, LogExcerpt) for raw in (await panel.call(voter, ProveVerdictsRequest(numbers))).excerpts]
+async def _prove(
+    panel: VoterPanel, voter: str, numbers: tuple[int, ...], checkpoints: dict[tuple[int, int], EpochProof]
+) -> list[LogExcerpt]:
+    """Return a voter's verified excerpts, and add the proof of its checkpoint to `checkpoints`."""
+    response = await panel.call(voter, ProveVerdictsRequest(numbers))
+    if response.checkpoint:
+        proof = decode(response.checkpoint, EpochProof)
+        checkpoints[archived_until(proof, panel.epochs)] = proof
+    excerpts = [decode(raw, LogExcerpt) for raw in response.excerpts]
     returned = [verdict.number for excerpt in excerpts for verdict, _ in excerpt.verdicts]
     if len(returned) > len(numbers) or set(returned) - set(numbers) or any(item.voter != voter for item in excerpts):
         raise ResponseError("the node returned verdicts that were not requested")

@@ -64,12 +64,17 @@ async def follow_decisions(
         max_faulty = panel.epochs.latest.max_faulty
         if end is None:
             end = sorted((page.audit_size for page in pages.values()), reverse=True)[max_faulty]
-        confirmed = _confirmed_tallies(pages, max_faulty)
-        archived = max((proof.checkpoint.size for proof in panel.epochs.proofs if proof.checkpoint), default=0)
-        if confirmed and start < archived <= confirmed[0].sequence:
+        # More than f voters must report a gap. The pages of fewer are ignored, because they may omit tallies.
+        archived = sorted((page.archived_size for page in pages.values()), reverse=True)[max_faulty]
+        if start < archived:
             _log.warning(
                 "audit entries %d to %d are archived; any decisions among them are skipped", start, archived - 1
             )
+            start = archived
+            continue
+        confirmed = _confirmed_tallies(
+            {name: page for name, page in pages.items() if page.archived_size <= start}, max_faulty
+        )
         for tally in confirmed:
             yield await _fetch_decision(panel, tally)
             start = tally.sequence + 1

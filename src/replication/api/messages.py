@@ -454,6 +454,8 @@ class EntryPage(Struct, frozen=True):
 
     items: tuple[EntryInfo, ...]
     audit_size: int
+    archived_size: int = 0
+    """The number of entries that the node has archived. The page omits them."""
 
 
 class AuditHead(Struct, frozen=True):
@@ -545,6 +547,8 @@ class VerdictProofs(Struct, frozen=True):
     """Verdicts with their proofs. Each excerpt is a `verify.permits.LogExcerpt` in canonical JSON."""
 
     excerpts: Annotated[tuple[bytes, ...], Meta(max_length=DEFAULT_PAGE_SIZE)]
+    checkpoint: bytes = b""
+    """The `EpochProof` of the node's checkpoint, if it has one. Older Merkle roots are only in the archives."""
 
 
 Amount = Annotated[str, Meta(pattern=r"\A[0-9]{1,40}(?:\.[0-9]{1,18})?\Z")]

@@ -39,6 +39,7 @@ from replication.schema.epochs import (
     Checkpoint,
     Join,
     apply_change,
+    read_checkpoint,
 )
 from replication.schema.records import (
     AddDevice,
@@ -106,8 +107,13 @@ def apply_entry(state: State, entry: Entry) -> None:
         if finished is not None:
             state.block.results[data.proposal] = structs.replace(finished, status="executed")
             state.block.effects.executed.append(data.proposal)
-        # mypy does not accept a union as a type.
-        _begin_epoch(state, decode(bytes(data.change), Approvable))  # type: ignore[arg-type]
+        change: Approvable = decode(bytes(data.change), Approvable)  # type: ignore[arg-type]  # A union is no type.
+        if isinstance(change, Checkpoint):
+            state.checkpoint_approval = state.height
+            quotas.refund(state, change.freed)
+            quotas.resize_shares(state)
+        else:
+            _begin_epoch(state, change)
     elif isinstance(data, Signed):
         _apply_signed(state, entry, data)
 
@@ -323,7 +329,10 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
         state.block.changed_subjects |= item.subjects
     # §17.7: validate the change again, because the epoch may have changed while the proposal was open.
     elif is_change and state.block.epoch_change is None and not change_error(state, proposal):
-        state.block.epoch_change = (change_bytes(proposal).decode(), finished)
+        if read_checkpoint(change_bytes(proposal)) is None:
+            state.block.epoch_change = change_bytes(proposal).decode(), finished
+        else:
+            state.block.checkpoint = change_bytes(proposal).decode(), finished
         # Removing an executor supersedes only changes to executors. Otherwise, a voter could use it to void its own
         # removal.
         executors = {executor.id for executor in state.epoch.executors}
@@ -406,8 +415,6 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
             former for former in (*state.former_rules, (old.number, old.rules)) if former[0] >= oldest
         )
     state.epoch = new
-    if isinstance(change, Checkpoint):
-        quotas.refund(state, change.freed)
     quotas.resize_shares(state)
     state.base_height = state.height
     state.recorded_view = 0

@@ -87,6 +87,9 @@ def change_error(state: State, proposal: Proposal) -> str | None:
             return devices.statement_error(change.device, state.genesis.cluster)
         if isinstance(change, RemoveApprover):
             return None if change.approver in state.approvers else f"approver {change.approver} is not enrolled"
+        # §19: an earlier state still counts the space that the previous checkpoint has returned.
+        if isinstance(change, Checkpoint) and change.height < (lowest := max(1, state.checkpoint_approval)):
+            return f"the checkpoint at block {change.height} is out of date. The next one must include block {lowest}"
         apply_change(state.epoch, change, state.genesis.nonce)
     except (MalformedError, ChangeError) as error:
         return str(error)

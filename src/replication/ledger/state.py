@@ -313,6 +313,8 @@ class BlockContext:
     """The digests of the proposals that the block may have settled, as an ordered set."""
     epoch_change: tuple[str, FinishedProposal] | None = None
     """The epoch change that the block approved, as canonical JSON, and the proposal that contained the change."""
+    checkpoint: tuple[str, FinishedProposal] | None = None
+    """The checkpoint that the block approved, in the same form."""
     changed_subjects: frozenset[str] = frozenset()
     """The `OpenProposal.subjects` of the governance proposals that the block approved."""
     released: dict[str, int] = field(default_factory=dict)
@@ -389,6 +391,8 @@ class State:
     """The number of the last proposal. The holds of the genesis file take the first numbers."""
     base_height: Annotated[int, FieldKind.VALUE] = 0
     """The height of the block that started the current epoch."""
+    checkpoint_approval: Annotated[int, FieldKind.VALUE] = 0
+    """The height of the block that approved the latest checkpoint, or 0. The next checkpoint must include it."""
     recorded_view: Annotated[int, FieldKind.VALUE] = 0
     """The highest view of the current epoch whose coordinator is recorded in the audit log."""
     repairs: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ()

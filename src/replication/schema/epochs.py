@@ -288,6 +288,7 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
     """A governance change that lets nodes replace the blocks up to `height` with the state at that height.
 
     The ledger cannot check these values. A correct voter approves only a checkpoint that it has computed itself.
+    Unlike the other changes, a checkpoint does not end the epoch.
 
     Attributes:
         size: The number of audit entries up to that block.
@@ -295,6 +296,7 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
         state: The SHA-256 of the state's content (see `verify.checkpoint`).
         length: The size of the state in bytes.
         freed: The bytes that each part of the audit log gets back, by the part's key (see `ledger.quotas`).
+        time_ms: The time of that block.
     """
 
     height: Number
@@ -303,6 +305,7 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
     state: Digest
     length: Number
     freed: dict[str, Number]
+    time_ms: Number = 0
 
 
 def read_checkpoint(change: bytes) -> Checkpoint | None:
@@ -328,7 +331,7 @@ Approvable = Add | Remove | Replace | AddExecutor | UpdateRules | RepairClock | 
 
 
 def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
-    """Return the epoch that results from a change.
+    """Return the epoch that results from a change. A checkpoint leaves the epoch as it is.
 
     Args:
         epoch: The current epoch.
@@ -365,7 +368,7 @@ def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
             case RepairClock():
                 changed = replace(epoch, repaired=epoch.number + 1)
             case Checkpoint():
-                return replace(epoch, number=epoch.number + 1, revision=epoch.revision + 1)
+                return epoch
             case Join(voter_id):
                 pending_voter = epoch.pending_voter(voter_id)
                 if pending_voter is not None:

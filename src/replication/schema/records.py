@@ -1259,7 +1259,7 @@ class Tally(TaggedStruct, frozen=True, tag="tally"):
 
 
 class ApprovedChange(TaggedStruct, frozen=True, tag="approvedchange"):
-    """The data of an audit entry that applies an approved change of voters, executors or voting rules.
+    """The data of an audit entry that applies an approved checkpoint, or a change of voters, executors or voting rules.
 
     `change` is the evidence of the approved proposal.
     """

@@ -21,10 +21,18 @@ from replication.errors import InvariantError
 from replication.ledger import charges, quotas
 from replication.ledger.apply import replay_block
 from replication.ledger.state import EmptyHistory, FinishedProposal, State
-from replication.schema.epochs import Checkpoint
-from replication.schema.records import Block, CommittedBallot, Entry, InclusionProof, Tally
+from replication.schema.epochs import Checkpoint, read_checkpoint
+from replication.schema.records import (
+    ApprovedChange,
+    AuditEventType,
+    Block,
+    CommittedBallot,
+    Entry,
+    InclusionProof,
+    Tally,
+)
 from replication.schema.status_list import Approver
-from replication.storage.database import Base, Counts, Section, Store, decode_item, snapshot_of
+from replication.storage.database import Base, Counts, Section, Store, decode_item, epoch_proof, snapshot_of
 from replication.verify.checkpoint import Content, KeptBlock, ProposalRecord, SnapshotPart, kept_length
 from replication.verify.epochs import EpochProof
 
@@ -42,8 +50,14 @@ Sink = Callable[[int, bytes], None]
 
 def next_checkpoint(store: Store) -> EpochProof | None:
     """Return the proof of the oldest approved checkpoint whose blocks the store still has, or None."""
-    proofs = (decode(link, EpochProof) for link in store.epoch_proofs(store.base.epoch, store.state.epoch.number))
-    return next((proof for proof in proofs if proof.checkpoint and proof.checkpoint.height > store.base.height), None)
+    start = store.base.size
+    while found := store.entries(start, 1, AuditEventType.GOVERNANCE):
+        [(height, entry)] = found
+        checkpoint = read_checkpoint(bytes(entry.data.change)) if isinstance(entry.data, ApprovedChange) else None
+        if checkpoint is not None and checkpoint.height > store.base.height and (commit := store.block(height)[1]):
+            return epoch_proof(commit, store.entries_of(height), store.locate(entry.sequence)[1])
+        start = entry.sequence + 1
+    return None
 
 
 def build(store: Store, height: int, sink: Sink = lambda *_: None) -> Generator[None, None, Checkpoint]:
@@ -101,7 +115,9 @@ class _Builder:
         self._keep_open_proposals_and_proofs()
         yield from self._add_blocks()
         freed = {part: max(0, size - self._surviving[part]) for part, size in quotas.usage(state).items()}
-        return Checkpoint(state.height, state.size, state.head, self._digest.hexdigest(), self._length, freed)
+        return Checkpoint(
+            state.height, state.size, state.head, self._digest.hexdigest(), self._length, freed, state.time_ms
+        )
 
     def _add(self, position: int, content: Content) -> int:
         line = encode(content)
@@ -233,8 +249,8 @@ def prune(store: Store) -> Steps:
 
 def _store_state(store: Store, decision: EpochProof, checkpoint: Checkpoint) -> Steps:
     """Write a checkpoint's state beside the current one, and then make it the store's base."""
-    proofs = store.epoch_proofs(0, decision.commit.record.epoch + 1)
-    lines = {Section.PROOFS + index: proof for index, proof in enumerate(proofs)}
+    proofs = store.epoch_proofs(0, decision.commit.record.epoch)
+    lines = {Section.PROOFS + index: proof for index, proof in enumerate(proofs)} | {Section.DECISION: encode(decision)}
 
     def flush() -> None:
         with store.maintenance():

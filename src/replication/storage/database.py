@@ -195,6 +195,7 @@ class Section(IntEnum):
     """
 
     PROOFS = 0
+    DECISION = (1 << 50) - 1
     SNAPSHOT = 1 << 50
     ITEMS = 2 << 50
     RECORDS = 3 << 50
@@ -333,12 +334,10 @@ def merkle_path(entries: Sequence[Entry], index: int) -> tuple[str, ...]:
     return tuple(node.hex() for node in Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries]).path(index))
 
 
-def epoch_proof(commit: QuorumCertificate[Commit], entries: Sequence[Entry]) -> EpochProof:
-    """Build the proof that a block ended an epoch.
-
-    The epoch change must be the last audit entry of the block.
-    """
-    return EpochProof(commit, entries[-1], len(entries) - 1, len(entries), merkle_path(entries, len(entries) - 1))
+def epoch_proof(commit: QuorumCertificate[Commit], entries: Sequence[Entry], index: int = -1) -> EpochProof:
+    """Build the proof of a block's entry at `index`. An epoch change is always the last entry."""
+    index %= len(entries)
+    return EpochProof(commit, entries[index], index, len(entries), merkle_path(entries, index))
 
 
 class Store:

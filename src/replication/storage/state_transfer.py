@@ -135,6 +135,7 @@ class Installer:
 
     def _check_decision(self) -> None:
         self._known.copy().learn(self._verifier.epoch_chain)
+        self._known.check_block(self._verifier.decision.commit.record.header)
         self._verifier.epoch_chain.check_block(self._after)
         # Otherwise a faulty peer could restart a node again and again with a genuine, old checkpoint.
         require(self._verifier.checkpoint.height > self._after.height, "the checkpoint is not ahead of this node")
@@ -159,6 +160,7 @@ class Installer:
             self._add_line(Section.PROOFS + index, proof)
             if proof.commit.record.height <= header.height:
                 connection.execute("INSERT INTO epochs VALUES (?, ?)", (proof.commit.record.epoch, encode(proof)))
+        self._add_line(Section.DECISION, self._verifier.decision)
         self._store.start_at(Base.at(header, is_pruned=True))
 
 

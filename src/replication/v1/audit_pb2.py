@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from replication.v1 import common_pb2 as replication_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1areplication/v1/audit.proto\x12\x0ereplication.v1\x1a\x1breplication/v1/common.proto\"b\n\x12ListEntriesRequest\x12\x15\n\rfrom_sequence\x18\x01 \x01(\x04\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\nevent_type\x18\x03 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x04 \x01(\x04\"I\n\tEntryPage\x12(\n\x05items\x18\x01 \x03(\x0b\x32\x19.replication.v1.EntryInfo\x12\x12\n\naudit_size\x18\x02 \x01(\x04\"\x10\n\x0eGetHeadRequest\"W\n\tAuditHead\x12\x0e\n\x06height\x18\x01 \x01(\x04\x12\x12\n\nblock_hash\x18\x02 \x01(\t\x12\x12\n\naudit_size\x18\x03 \x01(\x04\x12\x12\n\naudit_head\x18\x04 \x01(\t\"\'\n\x11ListEpochsRequest\x12\x12\n\nfrom_epoch\x18\x01 \x01(\x04\"\x1b\n\tEpochPage\x12\x0e\n\x06proofs\x18\x01 \x03(\x0c\"P\n\x18GetStatusListFileRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rif_none_match\x18\x02 \x01(\t\x12\x0f\n\x07wait_ms\x18\x03 \x01(\x04\"!\n\x0eStatusListFile\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\"\x14\n\x12VerifyChainRequest\"k\n\x11\x43hainVerification\x12\r\n\x05valid\x18\x01 \x01(\x08\x12\x0e\n\x06height\x18\x02 \x01(\x04\x12\x12\n\naudit_size\x18\x03 \x01(\x04\x12\x12\n\naudit_head\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\x14\n\x12\x45xportChainRequest\"\x1c\n\x0b\x45xportChunk\x12\r\n\x05lines\x18\x01 \x03(\t\"*\n\x18PrepareCheckpointRequest\x12\x0e\n\x06height\x18\x01 \x01(\x04\"+\n\x12PreparedCheckpoint\x12\x15\n\revidence_json\x18\x01 \x01(\t2\xd8\x04\n\x0c\x41uditService\x12L\n\x0bListEntries\x12\".replication.v1.ListEntriesRequest\x1a\x19.replication.v1.EntryPage\x12\x44\n\x07GetHead\x12\x1e.replication.v1.GetHeadRequest\x1a\x19.replication.v1.AuditHead\x12J\n\nListEpochs\x12!.replication.v1.ListEpochsRequest\x1a\x19.replication.v1.EpochPage\x12]\n\x11GetStatusListFile\x12(.replication.v1.GetStatusListFileRequest\x1a\x1e.replication.v1.StatusListFile\x12T\n\x0bVerifyChain\x12\".replication.v1.VerifyChainRequest\x1a!.replication.v1.ChainVerification\x12P\n\x0b\x45xportChain\x12\".replication.v1.ExportChainRequest\x1a\x1b.replication.v1.ExportChunk0\x01\x12\x61\n\x11PrepareCheckpoint\x12(.replication.v1.PrepareCheckpointRequest\x1a\".replication.v1.PreparedCheckpointb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1areplication/v1/audit.proto\x12\x0ereplication.v1\x1a\x1breplication/v1/common.proto\"b\n\x12ListEntriesRequest\x12\x15\n\rfrom_sequence\x18\x01 \x01(\x04\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\nevent_type\x18\x03 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x04 \x01(\x04\"`\n\tEntryPage\x12(\n\x05items\x18\x01 \x03(\x0b\x32\x19.replication.v1.EntryInfo\x12\x12\n\naudit_size\x18\x02 \x01(\x04\x12\x15\n\rarchived_size\x18\x03 \x01(\x04\"\x10\n\x0eGetHeadRequest\"W\n\tAuditHead\x12\x0e\n\x06height\x18\x01 \x01(\x04\x12\x12\n\nblock_hash\x18\x02 \x01(\t\x12\x12\n\naudit_size\x18\x03 \x01(\x04\x12\x12\n\naudit_head\x18\x04 \x01(\t\"\'\n\x11ListEpochsRequest\x12\x12\n\nfrom_epoch\x18\x01 \x01(\x04\"\x1b\n\tEpochPage\x12\x0e\n\x06proofs\x18\x01 \x03(\x0c\"P\n\x18GetStatusListFileRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rif_none_match\x18\x02 \x01(\t\x12\x0f\n\x07wait_ms\x18\x03 \x01(\x04\"!\n\x0eStatusListFile\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\"\x14\n\x12VerifyChainRequest\"k\n\x11\x43hainVerification\x12\r\n\x05valid\x18\x01 \x01(\x08\x12\x0e\n\x06height\x18\x02 \x01(\x04\x12\x12\n\naudit_size\x18\x03 \x01(\x04\x12\x12\n\naudit_head\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\x14\n\x12\x45xportChainRequest\"\x1c\n\x0b\x45xportChunk\x12\r\n\x05lines\x18\x01 \x03(\t\"*\n\x18PrepareCheckpointRequest\x12\x0e\n\x06height\x18\x01 \x01(\x04\"+\n\x12PreparedCheckpoint\x12\x15\n\revidence_json\x18\x01 \x01(\t2\xd8\x04\n\x0c\x41uditService\x12L\n\x0bListEntries\x12\".replication.v1.ListEntriesRequest\x1a\x19.replication.v1.EntryPage\x12\x44\n\x07GetHead\x12\x1e.replication.v1.GetHeadRequest\x1a\x19.replication.v1.AuditHead\x12J\n\nListEpochs\x12!.replication.v1.ListEpochsRequest\x1a\x19.replication.v1.EpochPage\x12]\n\x11GetStatusListFile\x12(.replication.v1.GetStatusListFileRequest\x1a\x1e.replication.v1.StatusListFile\x12T\n\x0bVerifyChain\x12\".replication.v1.VerifyChainRequest\x1a!.replication.v1.ChainVerification\x12P\n\x0b\x45xportChain\x12\".replication.v1.ExportChainRequest\x1a\x1b.replication.v1.ExportChunk0\x01\x12\x61\n\x11PrepareCheckpoint\x12(.replication.v1.PrepareCheckpointRequest\x1a\".replication.v1.PreparedCheckpointb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,31 +35,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTENTRIESREQUEST']._serialized_start=75
   _globals['_LISTENTRIESREQUEST']._serialized_end=173
   _globals['_ENTRYPAGE']._serialized_start=175
-  _globals['_ENTRYPAGE']._serialized_end=248
-  _globals['_GETHEADREQUEST']._serialized_start=250
-  _globals['_GETHEADREQUEST']._serialized_end=266
-  _globals['_AUDITHEAD']._serialized_start=268
-  _globals['_AUDITHEAD']._serialized_end=355
-  _globals['_LISTEPOCHSREQUEST']._serialized_start=357
-  _globals['_LISTEPOCHSREQUEST']._serialized_end=396
-  _globals['_EPOCHPAGE']._serialized_start=398
-  _globals['_EPOCHPAGE']._serialized_end=425
-  _globals['_GETSTATUSLISTFILEREQUEST']._serialized_start=427
-  _globals['_GETSTATUSLISTFILEREQUEST']._serialized_end=507
-  _globals['_STATUSLISTFILE']._serialized_start=509
-  _globals['_STATUSLISTFILE']._serialized_end=542
-  _globals['_VERIFYCHAINREQUEST']._serialized_start=544
-  _globals['_VERIFYCHAINREQUEST']._serialized_end=564
-  _globals['_CHAINVERIFICATION']._serialized_start=566
-  _globals['_CHAINVERIFICATION']._serialized_end=673
-  _globals['_EXPORTCHAINREQUEST']._serialized_start=675
-  _globals['_EXPORTCHAINREQUEST']._serialized_end=695
-  _globals['_EXPORTCHUNK']._serialized_start=697
-  _globals['_EXPORTCHUNK']._serialized_end=725
-  _globals['_PREPARECHECKPOINTREQUEST']._serialized_start=727
-  _globals['_PREPARECHECKPOINTREQUEST']._serialized_end=769
-  _globals['_PREPAREDCHECKPOINT']._serialized_start=771
-  _globals['_PREPAREDCHECKPOINT']._serialized_end=814
-  _globals['_AUDITSERVICE']._serialized_start=817
-  _globals['_AUDITSERVICE']._serialized_end=1417
+  _globals['_ENTRYPAGE']._serialized_end=271
+  _globals['_GETHEADREQUEST']._serialized_start=273
+  _globals['_GETHEADREQUEST']._serialized_end=289
+  _globals['_AUDITHEAD']._serialized_start=291
+  _globals['_AUDITHEAD']._serialized_end=378
+  _globals['_LISTEPOCHSREQUEST']._serialized_start=380
+  _globals['_LISTEPOCHSREQUEST']._serialized_end=419
+  _globals['_EPOCHPAGE']._serialized_start=421
+  _globals['_EPOCHPAGE']._serialized_end=448
+  _globals['_GETSTATUSLISTFILEREQUEST']._serialized_start=450
+  _globals['_GETSTATUSLISTFILEREQUEST']._serialized_end=530
+  _globals['_STATUSLISTFILE']._serialized_start=532
+  _globals['_STATUSLISTFILE']._serialized_end=565
+  _globals['_VERIFYCHAINREQUEST']._serialized_start=567
+  _globals['_VERIFYCHAINREQUEST']._serialized_end=587
+  _globals['_CHAINVERIFICATION']._serialized_start=589
+  _globals['_CHAINVERIFICATION']._serialized_end=696
+  _globals['_EXPORTCHAINREQUEST']._serialized_start=698
+  _globals['_EXPORTCHAINREQUEST']._serialized_end=718
+  _globals['_EXPORTCHUNK']._serialized_start=720
+  _globals['_EXPORTCHUNK']._serialized_end=748
+  _globals['_PREPARECHECKPOINTREQUEST']._serialized_start=750
+  _globals['_PREPARECHECKPOINTREQUEST']._serialized_end=792
+  _globals['_PREPAREDCHECKPOINT']._serialized_start=794
+  _globals['_PREPAREDCHECKPOINT']._serialized_end=837
+  _globals['_AUDITSERVICE']._serialized_start=840
+  _globals['_AUDITSERVICE']._serialized_end=1440
 # @@protoc_insertion_point(module_scope)

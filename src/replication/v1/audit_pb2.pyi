@@ -69,8 +69,11 @@ class EntryPage(_message.Message):
 
     ITEMS_FIELD_NUMBER: _builtins.int
     AUDIT_SIZE_FIELD_NUMBER: _builtins.int
+    ARCHIVED_SIZE_FIELD_NUMBER: _builtins.int
     audit_size: _builtins.int
     """The total number of audit entries at the time of the response."""
+    archived_size: _builtins.int
+    """The number of entries that the node has archived. The page omits them, so a smaller `from_sequence` means a gap."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.EntryInfo]:
         """The entries on this page, in order."""
@@ -80,10 +83,11 @@ class EntryPage(_message.Message):
         *,
         items: _abc.Iterable[_common_pb2.EntryInfo] | None = ...,
         audit_size: _builtins.int = ...,
+        archived_size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_size", b"audit_size", "items", b"items"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_size", b"archived_size", "audit_size", b"audit_size", "items", b"items"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -795,6 +795,9 @@ class VerdictProofs(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EXCERPTS_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    checkpoint: _builtins.bytes
+    """The `epochproof` record of the node's checkpoint, if it has one. Older Merkle roots are only in the archives."""
     @_builtins.property
     def excerpts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The `logexcerpt` records in canonical JSON. They omit verdicts that the log does not have. A node limits its work
@@ -805,10 +808,11 @@ class VerdictProofs(_message.Message):
         self,
         *,
         excerpts: _abc.Iterable[_builtins.bytes] | None = ...,
+        checkpoint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpts", b"excerpts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "excerpts", b"excerpts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

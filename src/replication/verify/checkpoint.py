@@ -2,7 +2,7 @@
 
 Exports, backups and peers all carry the state as the same JSON lines:
 
-1. The `EpochProof`s from the genesis file to the decision on the checkpoint.
+1. The `EpochProof`s of the epochs before the decision on the checkpoint, and then the proof of that decision.
 2. The `Content` lines, whose digest and length that decision names.
 3. After each `KeptBlock`, an `ExportedBlock` with its commit certificate, its kept entries and their evidence.
 
@@ -113,26 +113,28 @@ class StateVerifier:
 
     Attributes:
         epoch_chain: The epochs up to the decision.
+        decision: The proof that the checkpoint was approved. It precedes the lines of the content.
         header: The header of the latest kept block. The last one is the block that the checkpoint names.
         is_complete: Whether all lines have been read and match the decision.
     """
 
     header: Header
+    decision: EpochProof
 
     def __init__(self, genesis: Genesis) -> None:
         self.epoch_chain = EpochChain(genesis)
         self.is_complete = False
+        self._checkpoint: Checkpoint | None = None
         self._digest = sha256()
         self._length = 0
         self._kept: KeptBlock | None = None
 
     @property
     def checkpoint(self) -> Checkpoint:
-        """The approved checkpoint. Raises `VerificationError` unless the last epoch proof contains one."""
-        proofs = self.epoch_chain.proofs
-        if not proofs or proofs[-1].checkpoint is None:
+        """The approved checkpoint. Raises `VerificationError` unless its proof has been read."""
+        if self._checkpoint is None:
             raise VerificationError("the state does not begin with the proof of an approved checkpoint")
-        return proofs[-1].checkpoint
+        return self._checkpoint
 
     def read(self, raw: bytes) -> StateLine:
         """Verify and return the next line.
@@ -142,8 +144,13 @@ class StateVerifier:
         """
         require(raw, "the state of the checkpoint is truncated")
         line: StateLine = read(raw, StateLine)  # type: ignore[arg-type]  # mypy does not accept a union as a type.
-        if isinstance(line, EpochProof) and not self._length:
-            self.epoch_chain.follow((line,))
+        if isinstance(line, EpochProof) and self._checkpoint is None:
+            if line.checkpoint is None:
+                self.epoch_chain.follow((line,))
+            else:
+                self.epoch_chain.check_proof(line)
+                self.decision = line
+                self._checkpoint = line.checkpoint
             return line
         if isinstance(line, ExportedBlock) and self._kept is not None:
             self._check_block(line, self._kept)

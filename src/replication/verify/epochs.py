@@ -2,7 +2,8 @@
 
 The last block of an epoch contains the change and is signed by a commit quorum of the old voters, so each epoch
 authenticates the next. Headers identify their voters by digest. A rejoin after disk loss leaves that digest unchanged
-and needs no proof; otherwise one voter could lengthen every decision certificate at will.
+and needs no proof; otherwise one voter could lengthen every decision certificate at will. A checkpoint ends no epoch,
+so its proof is not part of this history.
 
 A quorum of retired keys can still sign blocks for its own epoch. A verifier therefore keeps the proofs that it has
 seen, and rejects any block beyond the known end of an epoch as well as any alternative last block.
@@ -47,7 +48,7 @@ from replication.verify.tally import Count, commit_quorum_size
 
 
 class EpochProof(TaggedStruct, frozen=True, tag="epochproof"):
-    """The proof that an epoch change was committed.
+    """The proof that an epoch change or a checkpoint was committed.
 
     It consists of the change's audit entry, the entry's Merkle path, and the block's commit certificate.
     """
@@ -170,12 +171,11 @@ class EpochChain:
             VerificationError: A proof is invalid. The proofs before it stay in the chain.
         """
         for proof in proofs:
-            header = self.check_commit(proof.commit)
+            header = self.check_proof(proof)
             require(
                 header.epoch >= self.latest.number,
                 f"an epoch proof ends epoch {header.epoch}, but epoch {self.latest.number} has already begun",
             )
-            check_inclusion(proof.entry, proof.index, proof.size, proof.path, header)
             after = epoch_after_entry(replace(self.latest, number=header.epoch), proof.entry, self.genesis)
             require(
                 after.digest != self.latest.digest,
@@ -214,6 +214,16 @@ class EpochChain:
         self.ends += other.ends[known:proven]
         self.proofs += other.proofs[known:]
         return proven > known
+
+    def check_proof(self, proof: EpochProof) -> Header:
+        """Verify that the entry of a proof was committed, and return the header of its block.
+
+        Raises:
+            VerificationError: The proof is invalid, or the chain lacks the block's epoch.
+        """
+        header = self.check_commit(proof.commit)
+        check_inclusion(proof.entry, proof.index, proof.size, proof.path, header)
+        return header
 
     def check_commit(self, commit: QuorumCertificate[Commit]) -> Header:
         """Verify a block's commit certificate and return the block header.
@@ -337,13 +347,15 @@ def epoch_after_entry(epoch: Epoch, entry: Entry, genesis: Genesis) -> Epoch:
 
 
 def epoch_after_change(epoch: Epoch, evidence: bytes, genesis: Genesis) -> Epoch:
-    """Return the epoch that a proposed governance change would produce.
+    """Return the epoch that a proposed governance change would produce. A checkpoint leaves the epoch as it is.
 
     Raises:
         VerificationError: The change cannot be applied.
     """
     try:
         change: Approvable = decode(evidence, Approvable)  # type: ignore[arg-type]  # a union is no type
+        if isinstance(change, Checkpoint):
+            return epoch
         voters = list(epoch.voters)
         executors = epoch.executors
         pending_voters = epoch.pending_voters
@@ -373,7 +385,7 @@ def epoch_after_change(epoch: Epoch, evidence: bytes, genesis: Genesis) -> Epoch
         rules.require_satisfiable(after.ids, len(pending_voters))  # validation of voting rules is shared with the nodes
     except (MalformedError, ValueError) as error:
         raise VerificationError(f"the governance change cannot be applied: {error}") from error
-    require(after != epoch or isinstance(change, Checkpoint), "the governance change would have no effect")
+    require(after != epoch, "the governance change would have no effect")
     unanimous = Count.of(after, "governance", "", "", dict.fromkeys(after.ids, "approve"), ())
     require(
         unanimous.decision == "approved", "the governance change would make all further governance changes impossible"

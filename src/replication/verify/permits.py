@@ -149,6 +149,7 @@ class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
         excerpts: The verdict log excerpts that the voters returned.
         permits: The permits to check against the excerpts.
         certificates: The decision certificates of the calls that went to approvers.
+        checkpoint: The proof of the newest checkpoint that a voter has applied.
     """
 
     time_ms: Number
@@ -156,6 +157,7 @@ class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
     excerpts: tuple[LogExcerpt, ...]
     permits: tuple[Permit, ...]
     certificates: tuple[str, ...] = ()
+    checkpoint: EpochProof | None = None
 
 
 @dataclass(frozen=True)
@@ -222,6 +224,19 @@ def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = N
     return epoch_chain
 
 
+def archived_until(proof: EpochProof, epoch_chain: EpochChain) -> tuple[int, int]:
+    """Verify the proof of a checkpoint, and return the latest epoch and time that an archived block can have.
+
+    Raises:
+        VerificationError: The proof is invalid.
+    """
+    header = epoch_chain.check_proof(proof)
+    if proof.checkpoint is None:
+        raise VerificationError(f"entry {proof.entry.sequence} does not apply a checkpoint")
+    # A clock repair between the checkpoint and its approval makes the approval the earlier time.
+    return header.epoch, min(proof.checkpoint.time_ms, header.time_ms)
+
+
 def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> list[AuditedVerdict]:
     """Verify a permit audit and return the status of each verdict, trusting only `genesis` and `known`.
 
@@ -241,7 +256,7 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
             recorded[excerpt.voter, verdict.number].add(verdict.line)
     explanations = {item.digest: item.explanation for excerpt in audit.excerpts for item in excerpt.explanations}
 
-    archives = [proof.commit.record.header for proof in epoch_chain.proofs if proof.checkpoint]
+    archived_epoch, archived_ms = (-1, 0) if audit.checkpoint is None else archived_until(audit.checkpoint, epoch_chain)
 
     def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
         found = explanations.get(verdict.excerpt)
@@ -253,7 +268,7 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
         is_time_checked = verdict.value in CARRIED_VALUES
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
         # The epoch matters too, because a checkpoint from before a clock repair has a false time.
-        if any(verdict.epoch <= header.epoch and signed_ms <= header.time_ms for header in archives):
+        if verdict.epoch <= archived_epoch and signed_ms <= archived_ms:
             return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, found)
         is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
         return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, found)

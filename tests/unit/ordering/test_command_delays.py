@@ -224,13 +224,13 @@ def every_command(world: SmallWorld) -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("kind", [*get_args(epochs.Approvable), epochs.Join], ids=lambda kind: kind.__name__)
-def test_commands_pending_at_epoch_change_do_not_disrupt_next_epoch(
-    kind: type, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(
+    "kind",
+    [*(kind for kind in get_args(epochs.Approvable) if kind is not epochs.Checkpoint), epochs.Join],
+    ids=lambda kind: kind.__name__,
+)
+def test_commands_pending_at_epoch_change_do_not_disrupt_next_epoch(kind: type) -> None:
     """A command of each type is reported as overdue while the replicas vote on the last block of the epoch."""
-    # These voters have no operators to archive their logs, so their policies approve the checkpoint.
-    monkeypatch.setattr("replication.node.core.local_voter._checkpoint_in", lambda _: None)
     world = SmallWorld(5)
     key = FastKey("new")
     world.host(3).vanish()
@@ -245,7 +245,6 @@ def test_commands_pending_at_epoch_change_do_not_disrupt_next_epoch(
     new_key = epochs.Voter("m3", key.public_key, epochs.prove_possession(key, "m3", world.genesis.nonce))
     changes: dict[type, object] = {
         epochs.Add: epochs.Add(epochs.Voter(*identity)),
-        epochs.Checkpoint: epochs.Checkpoint(1, 1, "0" * 64, "0" * 64, 1, {}),
         epochs.RepairClock: epochs.RepairClock(),
         epochs.Remove: epochs.Remove("m3"),
         epochs.Replace: epochs.Replace("m3", new_key),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
+import re
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import count, islice, repeat
@@ -21,6 +22,7 @@ from replication._util.limits import LOCAL_OPERATOR, MAX_TEXT
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, VerificationError
 from replication.ledger import quotas
+from replication.ledger.governance import change_error
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.node.core.local_voter import LocalVoter
@@ -34,6 +36,8 @@ from replication.storage.scrubber import scrub
 from replication.storage.state_transfer import PAGE_BYTES, Installer, adopt_fetched, fetched_path, state_lines
 from replication.verify import EpochChain, verify_certificate, verify_export
 from replication.verify.checkpoint import SnapshotPart
+from replication.verify.epochs import EpochProof
+from replication.verify.permits import PermitAudit, verify_audit
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -225,6 +229,9 @@ def test_space_is_returned_only_once(builder: LedgerBuilder) -> None:
     builder.block(builder.batch(second))
     builder.change(checkpoint)
     assert second.digest not in builder.store.state.open
+    for stale in checkpoint, replace(checkpoint, height=builder.height - 1):
+        proposal = builder.proposal("governance", "", by="m4", evidence=stale)
+        assert change_error(builder.store.state, proposal)
     with pytest.raises(ChangeError):
         require_range(builder.store, builder.height)
     list(prune(builder.store))
@@ -232,6 +239,92 @@ def test_space_is_returned_only_once(builder: LedgerBuilder) -> None:
     for height in builder.height - 1, builder.height + 1:
         with pytest.raises(ChangeError):
             require_range(builder.store, height)
+
+
+def sizes_after(builder: LedgerBuilder, checkpoints: int) -> list[int]:
+    """Make daily checkpoints, and return the sizes of a new certificate, the epoch proofs, the state and the file."""
+    for _ in range(checkpoints):
+        pass_days(builder, 1)
+        archive_all(builder)
+    builder.decide(reject=True)
+    store = builder.store
+    certificate = builder.certificate(store.state.proposals)
+    verify_certificate(certificate, builder.genesis)
+    proofs = store.epoch_proofs(0, store.state.epoch.number)
+    parts = certificate, b"".join(proofs), b"".join(state_of(builder))
+    return [*(len(re.sub(rb"[0-9a-f]+", b"0", part)) for part in parts), size_of(store)]
+
+
+@pytest.mark.parametrize("total", [20, pytest.param(100, marks=pytest.mark.slow)])
+def test_checkpoints_lengthen_neither_certificates_nor_the_state(total: int) -> None:
+    """Numbers count as one digit. The state has the short records of eight days, so it settles after ten."""
+    builder = LedgerBuilder()
+    builder.change(Add(builder.voter("x1")))
+    first, settled, last = (sizes_after(builder, count) for count in (1, 11, total - 12))
+    assert abs(last[0] - first[0]) < 100  # Base64 signatures contain digits too. One proof has 1,700 bytes.
+    assert last[1] == first[1]
+    assert last[2] < settled[2] + 1000
+    assert last[3] <= settled[3] + 4 * 4096
+
+
+@pytest.mark.parametrize("other", ["open", "change first", "checkpoint first", "rejoin"])
+def test_checkpoint_beside_other_governance_disturbs_neither(builder: LedgerBuilder, other: str) -> None:
+    archive = builder.export()
+    checkpoint = builder.proposal("governance", "", by="m2", evidence=prepare(builder.store))
+    change = builder.proposal("governance", "", by="m3", evidence=Add(builder.voter("x1")))
+    builder.block(builder.batch(checkpoint), builder.batch(change))
+    epoch = builder.epoch
+    approvals = [builder.votes(proposal, "m1 m2 m3") for proposal in (checkpoint, change)]
+    commands: dict[str, list[Any]] = {
+        "open": approvals[0],
+        "change first": [*approvals[1], *approvals[0]],
+        "checkpoint first": [*approvals[0], *approvals[1]],
+        "rejoin": [builder.rejoin("m4"), *approvals[0]],
+    }
+    builder.block(*commands[other])
+    assert builder.epoch.number == epoch.number + (other != "open")
+    builder.block(*approvals[1] * (other == "open"))  # These ballots were signed before the checkpoint.
+    assert (change.digest in builder.store.state.open) == (other == "rejoin")
+    assert builder.epoch.revision == epoch.revision + (other != "rejoin")
+    list(prune(builder.store))
+    assert builder.store.base.height == len(archive) - 2
+    verify_export(archive + builder.export(), builder.genesis)
+    check_archive(builder)
+
+
+def test_node_that_is_several_checkpoints_behind_applies_each(builder: LedgerBuilder) -> None:
+    for change in Add(builder.voter("x1")), Remove("x1"), RepairClock():
+        archive_all(builder)
+        builder.change(change)
+    store = catch_up(new_store(builder), builder)
+    list(prune(store))
+    assert list(export_lines(store)) == builder.export()
+
+
+def test_checkpoint_that_is_out_of_date_fails_verification(
+    builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpoint = prepare(builder.store)
+    builder.change(checkpoint)
+    monkeypatch.setattr("replication.ledger.validate.change_error", lambda *_: None)
+    assert builder.block(builder.batch(builder.proposal("governance", "", evidence=checkpoint))).entries
+    with pytest.raises(VerificationError):
+        verify_export(builder.export(), builder.genesis)
+
+
+def test_checkpoint_proof_is_no_epoch_proof_and_dates_the_archived_verdicts(builder: LedgerBuilder) -> None:
+    early = builder.approved_permit(builder.request())
+    archive_all(builder)
+    builder.now_ms += 1000
+    late = builder.approved_permit(builder.request())
+    proof = decode(state_of(builder)[0], EpochProof)
+    with pytest.raises(VerificationError):
+        EpochChain(builder.genesis).follow((proof,))
+    audit = PermitAudit(builder.now_ms + DAY_MS, (), (), (early, late), checkpoint=proof)
+    statuses = [item.status for item in verify_audit(audit, builder.genesis)]
+    assert list(dict.fromkeys(statuses)) == ["archived", "missing"]
+    with pytest.raises(VerificationError):
+        verify_audit(replace(audit, checkpoint=replace(proof, index=0)), builder.genesis)
 
 
 def test_voter_approves_only_the_checkpoint_that_it_has_archived(builder: LedgerBuilder) -> None:
@@ -300,12 +393,14 @@ def test_peer_that_sends_one_line_per_page_loses_its_turn(builder: LedgerBuilder
         asyncio.run(download(fetch, Installer(store, EpochChain(builder.genesis), store.head()[0])))
 
 
-@pytest.mark.parametrize("knows", ["a later block", "a change of voters"])
+@pytest.mark.parametrize("knows", ["a later block", "a change of voters", "another change"])
 def test_state_that_contradicts_the_node_is_not_installed(builder: LedgerBuilder, knows: str) -> None:
+    if knows == "another change":
+        builder.change(Remove("m2"))
     archive_all(builder)
     store = new_store(builder)
     known = EpochChain(builder.genesis)
-    if knows == "a change of voters":
+    if knows != "a later block":
         genuine = LedgerBuilder()
         genuine.change(Remove("m1"))
         known.follow(tuple(epoch_proofs(genuine.store, 1)))
@@ -332,7 +427,7 @@ def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None
 def test_fetched_state_keeps_what_the_voter_has_signed(
     builder: LedgerBuilder, tmp_path: Path, *, is_behind: bool
 ) -> None:
-    archive_all(builder)
+    builder.change(RepairClock())
     archive_all(builder)
     path = tmp_path / "ledger.db"
     Store.create(path, builder.genesis, SafetyState(0, "ab" * 32))

@@ -21,7 +21,17 @@ from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE, SELF_EXECUTING
 from replication.errors import ResponseError
-from replication.schema.epochs import MAX_VOTERS, Add, AddExecutor, Epoch, Remove, Replace, UpdateRules, Voter
+from replication.schema.epochs import (
+    MAX_VOTERS,
+    Add,
+    AddExecutor,
+    Checkpoint,
+    Epoch,
+    Remove,
+    Replace,
+    UpdateRules,
+    Voter,
+)
 from replication.schema.grants import GrantScope
 from replication.schema.records import (
     Approval,
@@ -422,6 +432,8 @@ class ReportData:
     def _apply_change(self, entry: Entry, entry_data: ApprovedChange) -> None:
         self._proposal(entry.proposal_id).is_applied = True
         change = read_change(entry_data)
+        if isinstance(change, Checkpoint):  # A checkpoint does not end the epoch.
+            return
         self._begin_epoch(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
         if isinstance(change, Add | Replace):
             self.membership = (change.voter, *(current for current in self.membership if current.id != change.voter.id))

@@ -536,7 +536,10 @@ class ClientService:
             return [(entry.sequence, responses.entry(store, height, entry)) for height, entry in entries]
 
         items, _ = await self._page(start - 1, request.page_size, read)
-        return messages.EntryPage(items, self._driver.audit_size)
+        # The base is read last, so that it covers a checkpoint which was applied while the page was read.
+        return messages.EntryPage(
+            items, self._driver.audit_size, await self._driver.read(lambda store: store.base.size)
+        )
 
     async def _entries_before(self, request: messages.ListEntriesRequest) -> messages.EntryPage:
         end = min(request.before, self._driver.audit_size)
@@ -546,7 +549,7 @@ class ClientService:
             return [(entry.sequence, responses.bare_entry(height, entry)) for height, entry in entries]
 
         items, _ = await self._page(end, request.page_size, read)
-        return messages.EntryPage(items, end)
+        return messages.EntryPage(items, end, await self._driver.read(lambda store: store.base.size))
 
     async def get_head(self, _request: messages.GetHeadRequest, _caller: Caller) -> messages.AuditHead:
         """Return the latest committed block, and the length and head hash of the audit log."""

@@ -82,6 +82,7 @@ from replication.schema.permits import (
 )
 from replication.schema.records import MAX_ITEMS, Excerpt, VerdictCode
 from replication.schema.transcript_cache import TranscriptPool
+from replication.storage.database import Section
 from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
@@ -861,7 +862,9 @@ class PermitService:
         self, rpc_request: api_messages.ProveVerdictsRequest, _caller: Caller
     ) -> api_messages.VerdictProofs:
         """Return verdicts of this voter with their inclusion proofs."""
-        return await self.log.prove(rpc_request.numbers)
+        proofs = await self.log.prove(rpc_request.numbers)
+        checkpoint = await self._driver.read(lambda store: store.state_line(Section.DECISION))
+        return api_messages.VerdictProofs(proofs.excerpts, checkpoint or b"")
 
 
 def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Excerpt]) -> tuple[Excerpt, ...]:

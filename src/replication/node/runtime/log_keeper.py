@@ -44,22 +44,18 @@ class LogKeeper:
         self._driver = driver
         self._store = store
         self._changing_base = asyncio.Lock()
-        self._epoch_began = asyncio.Event()
-
-    def on_new_epoch(self) -> None:
-        """Look for an approved checkpoint."""
-        self._epoch_began.set()
 
     async def prune(self) -> None:
         """Delete the blocks of each approved checkpoint, until canceled."""
         while True:
-            self._epoch_began.clear()
+            approval = self._store.state.checkpoint_approval
             async with self._changing_base:
                 base = self._store.base
                 await self._run(checkpoints.prune(self._store))
                 if self._store.base != base:
                     _log.info("deleted the archived blocks up to height %d", self._store.base.height)
-            await self._epoch_began.wait()
+            while self._store.state.checkpoint_approval == approval:
+                await self._driver.wait_beyond(self._driver.audit_size)
 
     async def scrub(self) -> None:
         """Repeatedly verify the stored audit log. Damage stops the node, as it does at startup."""
@@ -157,8 +153,7 @@ def require_range(store: Store, height: int) -> None:
 
     The height must not precede the approval of the previous checkpoint, or the same space would be refunded twice.
     """
-    proofs = epoch_proofs(store, store.state.epoch.number, store.base.epoch)
-    lowest = max((proof.commit.record.height for proof in proofs if proof.checkpoint), default=1)
+    lowest = max(1, store.state.checkpoint_approval)
     is_current = checkpoints.next_checkpoint(store) is None and lowest > store.base.height
     if not is_current or not lowest <= height <= store.state.height:
         raise ChangeError(
