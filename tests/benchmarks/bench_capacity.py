@@ -36,10 +36,8 @@ def main() -> None:
     print(f"A reviewed call is charged {charge:,} bytes, and takes {stored // CALLS:,} bytes on disk.")
     print(f"One agent can make {4 * (quotas.room(empty, quotas.payer(proposal)) // charge):,} reviewed calls.")
     builder.block(builder.sign("m2", VerdictRoot, first=builder.now_ms, size=1000, root="0" * 64))
-    daily = 24 * 60 * quotas.usage(builder.store.state)["m2 share"]
-    for part in quotas.Part.SHARE, quotas.Part.ROOTS:
-        days = quotas.room(empty, quotas.path("m2", part)) // daily
-        print(f"One verdict root per minute fills the part `{part}` in {days} days.")
+    yearly = 365 * 24 * quotas.usage(builder.store.state)["m2 share"]
+    print(f"One verdict root per hour fills a share in {quotas.room(empty, ('m2 share',)) / yearly:.0f} years.")
     builder.block(after_ms=DAY_MS)
     archive_all(builder)
     kept = quotas.usage(builder.store.state)["m1 share"] // CALLS

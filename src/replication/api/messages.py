@@ -616,8 +616,6 @@ class PermitHealth(Struct, frozen=True):
     """The problems of about the last five minutes."""
     uncommitted_ms: Number = 0
     """The age of the oldest verdict whose Merkle root is not in the audit log."""
-    roots_left_ms: Number | None = None
-    """How long the voter's reserve for verdict roots still lasts, or None while the voter's share pays for them."""
 
 
 class Refusal(Struct, frozen=True):

@@ -101,15 +101,15 @@ def change_error(state: State, proposal: Proposal) -> str | None:
 def shrinking_error(state: State, proposal: Proposal) -> str | None:
     """Return the reason why a valid change would make the audit log too small for its contents, or None.
 
-    Half of the proposer's operator reserve must stay free, so that the voter can still propose a checkpoint.
+    Half of the proposer's reserve must stay free, so that the voter can still propose a checkpoint.
     """
     change = _read_change(proposal)
     if not isinstance(change, UpdateRules) or change.rules.audit_log_mib >= state.epoch.rules.audit_log_mib:
         return None
     size_mib = change.rules.audit_log_mib
     usage = quotas.usage(state)
-    (reserve,) = quotas.path(proposal.proposer, quotas.Part.OPERATOR)
-    keeps_reserve = 2 * usage.get(reserve, 0) <= quotas.nominal_size(size_mib, state.epoch.n, quotas.Part.OPERATOR)
+    (reserve,) = quotas.path(proposal.proposer, quotas.Part.RESERVE)
+    keeps_reserve = 2 * usage.get(reserve, 0) <= quotas.nominal_size(size_mib, state.epoch.n, quotas.Part.RESERVE)
     if keeps_reserve and sum(usage.values()) <= size_mib * 2**20:
         return None
     return f"the audit log and its reserves do not fit into audit_log_mib = {size_mib}. Run `acp audit archive` first"

@@ -1,19 +1,30 @@
 """Divides the audit log, and the slots for open proposals and restrictions, among those who use them (§17.3).
 
-The voting rule `audit_log_mib` is split into `Part`s. Each voter has a share and three reserves, and all voters have
-one common part. A *payer* is a path into a part, with one key for each level:
+The voting rule `audit_log_mib` is split into `Part`s: a share and a reserve for each voter. A *payer* is a path into a
+part, with one key for each level:
 
     ("node-1 share", "node-1 share gateway", "node-1 share gateway support")
 
 One rule, `allowance`, applies to every level and every resource: a party can take at most three quarters of what the
 others have left. These are the dynamic thresholds of Choudhury and Hahne (1998), which need no list of the parties.
 
+A reserve has two groups, so that no number of floods in the second group can use up the first:
+
+    (operator)  (socket)       governance changes, holds and releases that are proposed on the local socket
+                (checkpoints)  the checkpoints that the node proposes
+    (other)     (automatic)    automatic holds
+                (clients)      what the share refuses of clients' quarantines, approvers' votes and receipts
+                (rejoins)      the voter's rejoins
+
+Entries that are never refused are charged to `COMMON`, which has no size of its own and makes the shares smaller.
+
 Quotas do not refill with time. Only an approved checkpoint returns space, through `refund`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from itertools import accumulate, pairwise
@@ -27,11 +38,8 @@ from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
 from replication.ledger import charges
 from replication.ledger.results import Reason
-from replication.ledger.state import DAY_MS, Payer, State
-from replication.schema.records import Approval, Proposal, Receipt, Rejoin, Relay, Signed, VerdictRoot
-
-RESERVE_DAYS: Final = 30
-"""The time for which a voter makes its reserve for verdict roots last."""
+from replication.ledger.state import Payer, State
+from replication.schema.records import Proposal, Receipt, Rejoin, Relay, RemoveDevice, Signed, VerdictRoot
 
 
 class Part(StrEnum):
@@ -39,30 +47,25 @@ class Part(StrEnum):
 
     SHARE = "share"
     """A voter's share, from which its clients propose."""
-    HOLDS = "holds"
-    """A voter's reserve for automatic holds, and for the quarantines and terminates that the share refuses."""
-    ROOTS = "roots"
-    """A voter's reserve for rejoins, and for the verdict roots that the share refuses."""
-    OPERATOR = "operator"
-    """A voter's reserve for the governance changes, holds and releases that are proposed on its local socket."""
-    COMMON = "common"
-    """The part for entries that no voter pays for, such as view changes and the receipts of executors."""
+    RESERVE = "reserve"
+    """A voter's reserve, which keeps holds, governance changes and checkpoints possible when the share is full."""
 
 
-_WEIGHTS: Final = {Part.SHARE: 18, Part.HOLDS: 2, Part.ROOTS: 9, Part.OPERATOR: 2, Part.COMMON: 1}
-"""The size of each part, in units of 1/32 of the total."""
+_QUARTERS: Final = {Part.SHARE: 3, Part.RESERVE: 1}
+"""The size of all shares and of all reserves, in quarters of the total."""
 
+_OPERATOR: Final = "(operator)"
+_OTHER: Final = "(other)"
+_CLIENTS: Final = "(clients)"
 
-AUTOMATIC: Final = "(automatic)"
-"""The group that pays for automatic holds."""
+AUTOMATIC: Final = (_OTHER, "(automatic)")
+"""The group in a reserve that pays for automatic holds."""
 
-APPROVERS: Final = "(approvers)"
-"""The group that pays for the stops that approvers request."""
+_APPROVERS: Final = "(approvers)"
+"""The group of all approvers. A console can sign for all of its approvers, so together they count as one client."""
 
 MAX_PARTIES: Final = 4096
 """The number of keys in `State.charged_bytes` above which the smallest parties are forgotten."""
-
-_NO_VOTER: Final = "*"
 
 # ------------------------------------------------------------------------------------------------------------ payers
 
@@ -73,7 +76,8 @@ def path(voter: str, part: Part, *names: str) -> Payer:
     return tuple(accumulate(filter(None, names), "{} {}".format, initial=f"{voter} {part}"))
 
 
-COMMON: Final = path(_NO_VOTER, Part.COMMON)
+COMMON: Final = path("*", Part.SHARE)
+"""The payer of the entries that are never refused, such as view changes. Like a former voter, it has no room."""
 
 
 def payer(proposal: Proposal) -> Payer:
@@ -85,16 +89,22 @@ def payer(proposal: Proposal) -> Payer:
     client = proposal.requested_by
     if proposal.call is not None:
         return path(voter, Part.SHARE, client, account_of(proposal.target, proposal.call.fixed_parts))
-    # A console can sign for all of its approvers, so together they get no more than one client.
-    group = APPROVERS if client.startswith(APPROVER) else ""
+    group = _APPROVERS if client.startswith(APPROVER) else ""
     if not proposal.reserve:
         return path(voter, Part.SHARE, group, client)
+    is_change = proposal.action == GOVERNANCE
     if client == LOCAL_OPERATOR:
-        # Holds get only a part of the reserve, so that the operator can still propose a checkpoint to free space.
-        return path(voter, Part.OPERATOR, "" if proposal.action == GOVERNANCE else "(holds)")
+        return path(voter, Part.RESERVE, _OPERATOR, "(socket)", "" if is_change else "(holds)")
+    if is_change:  # A checkpoint is the only change that a node proposes by itself.
+        return path(voter, Part.RESERVE, _OPERATOR, "(checkpoints)")
     if client:
-        return path(voter, Part.HOLDS, "(clients)", group, client)
-    return path(voter, Part.HOLDS, AUTOMATIC, account_of(proposal.target, 1))
+        return path(voter, Part.RESERVE, _OTHER, _CLIENTS, group, client)
+    return path(voter, Part.RESERVE, *AUTOMATIC, account_of(proposal.target, 1))
+
+
+def slot_payer(proposal: Proposal) -> Payer:
+    """Return the keys that count a proposal's slot. Slots can be few, so each group of a reserve has its own."""
+    return payer(proposal)[1:] if proposal.reserve else payer(proposal)
 
 
 def uses_lock(proposal: Proposal) -> bool:
@@ -129,32 +139,27 @@ def ballot_payer(voter: str) -> Payer:
 
 
 def record_payer(state: State, signed: Signed, size: int) -> Payer:
-    """Return who pays `size` bytes for a command that consists of one signed record."""
+    """Return who pays `size` bytes for a command that consists of one signed record. `COMMON` needs no room."""
     signer = signed.signer
     match record := signed.record:
         case VerdictRoot():
-            return _root_payer(state, signer, size)
-        case Rejoin():
-            return path(signer, Part.ROOTS)
+            return path(signer, Part.SHARE)
+        case Rejoin() if signer in state.rejoined_ms:
+            return path(signer, Part.RESERVE, _OTHER, "(rejoins)")
         case Receipt() if signer in state.epoch:
             return path(signer, Part.SHARE, record.requested_by)
-        case Receipt():
-            return path(_NO_VOTER, Part.COMMON, signer)
-        case Relay():
-            statement = record.statement.record
-            name = APPROVER + statement.approver
-            if isinstance(statement, Approval):
-                own = path(*split_key(state.open[statement.proposal].payer[0]), name)
-                # A faulty proposer must not be able to block approvers by filling its own part.
-                if size <= room(state, own):
-                    return own
-            return path(_NO_VOTER, Part.COMMON, name)
+        case Receipt():  # An executor signs for itself, so a voter whose parts are full must not be able to block it.
+            return _first_with_room(state, state.epoch.ids, size, "(executors)", signer)
+        case Relay() if not isinstance(statement := record.statement.record, RemoveDevice):
+            return _first_with_room(state, [signer], size, _APPROVERS, APPROVER + statement.approver)
     return COMMON
 
 
-def _root_payer(state: State, voter: str, size: int) -> Payer:
-    share = path(voter, Part.SHARE)
-    return share if size <= room(state, share) else path(voter, Part.ROOTS)
+def _first_with_room(state: State, voters: Sequence[str], size: int, *names: str) -> Payer:
+    """Return a client's payer in the first of the voters' shares that has room, or else in one of their reserves."""
+    payers = [path(voter, Part.SHARE, *names) for voter in voters]
+    payers += [path(voter, Part.RESERVE, _OTHER, _CLIENTS, *names) for voter in voters]
+    return next((who for who in payers if size <= room(state, who)), payers[0])
 
 
 @lru_cache(maxsize=1024)
@@ -164,12 +169,19 @@ def split_key(key: str) -> tuple[str, Part]:
     return voter, Part(part)
 
 
+def pools(key: str) -> Payer:
+    """Return the levels of a key that a checkpoint refunds exactly: the part, and the groups of a reserve.
+
+    Otherwise, the holds that stay in force would become charged to the checkpoints, and use up their room.
+    """
+    voter, part = split_key(key)
+    return path(voter, part, *key.split(" ")[2:4]) if part is Part.RESERVE else path(voter, part)
+
+
 def describe(who: Payer) -> str:
     """Return the name of a payer's quota for a message, such as "the quota of alice in the share of voter node-1"."""
-    voter, part, *names = who[-1].split(" ", 3)
-    whole = f"the {part} reserve of voter {voter}"
-    if part in (Part.SHARE, Part.COMMON):
-        whole = f"the share of voter {voter}" if part == Part.SHARE else "the common part"
+    voter, part, *names = (name for name in who[-1].split(" ") if name not in (_OPERATOR, _OTHER, _CLIENTS))
+    whole = f"the {part} of voter {voter}"
     return f"the quota of {' at '.join(reversed(names))} in {whole}" if names else whole
 
 
@@ -204,7 +216,7 @@ def used_bytes(state: State, key: str) -> int:
 def part_size(state: State, key: str) -> int:
     """Return the size in bytes of the part to which a key belongs, or 0 for a part of a former voter."""
     voter, part = split_key(key)
-    if part is not Part.COMMON and voter not in state.epoch:
+    if voter not in state.epoch:
         return 0
     size = nominal_size(state.epoch.rules.audit_log_mib, state.epoch.n, part)
     return size - state.share_cut if part is Part.SHARE else size
@@ -212,7 +224,16 @@ def part_size(state: State, key: str) -> int:
 
 def nominal_size(audit_log_mib: int, n: int, part: Part) -> int:
     """Return the size in bytes that the voting rules give to one part, in a cluster of `n` voters."""
-    return audit_log_mib * 2**20 * _WEIGHTS[part] // 32 // (1 if part is Part.COMMON else n)
+    return audit_log_mib * 2**20 * _QUARTERS[part] // 4 // n
+
+
+def fill(state: State, voter: str, part: Part) -> tuple[int, int]:
+    """Return the bytes of a voter's part that are taken, and its nominal size.
+
+    The bytes by which a share has shrunk count as taken, because a checkpoint returns them too.
+    """
+    size = nominal_size(state.epoch.rules.audit_log_mib, state.epoch.n, part)
+    return size - room(state, path(voter, part)), size
 
 
 def usage(state: State) -> dict[str, int]:
@@ -230,23 +251,6 @@ def longest_ballot(state: State, voter: str) -> int:
     return charges.LONGEST_VOTE_ENTRY + max(0, spare) // 3  # Each further byte is charged a little more than twice.
 
 
-def roots_left(state: State, voter: str) -> int:
-    """Return a lower bound on the number of verdict roots that still fit into a voter's reserve."""
-    return max(0, room(state, path(voter, Part.ROOTS))) // charges.alone_bytes(charges.ROOT_ENTRY, state.epoch.n)
-
-
-def root_interval_ms(state: State, voter: str) -> int:
-    """Return the time between verdict roots at which a voter's reserve lasts `RESERVE_DAYS`.
-
-    The result is 0 while the voter's share pays for its roots.
-    """
-    size = charges.alone_bytes(charges.ROOT_ENTRY, state.epoch.n)
-    reserve = path(voter, Part.ROOTS)
-    if _root_payer(state, voter, size) != reserve:
-        return 0
-    return RESERVE_DAYS * DAY_MS // max(1, part_size(state, reserve[0]) // size) + 1
-
-
 # ----------------------------------------------------------------------------------------------------------- changes
 
 
@@ -255,6 +259,8 @@ def charge(state: State, who: Payer, size: int) -> None:
     charged = state.charged_bytes
     for key in who:
         charged[key] = charged.get(key, 0) + size
+    if who == COMMON:
+        resize_shares(state)
 
 
 def forget_small_parties(state: State) -> None:
@@ -266,21 +272,30 @@ def forget_small_parties(state: State) -> None:
     charged = state.charged_bytes
     if len(charged) > MAX_PARTIES:
         cutoff = sorted(charged.values())[-MAX_PARTIES // 2]
-        state.charged_bytes = usage(state) | {key: size for key, size in charged.items() if size > cutoff}
+        state.charged_bytes = {key: size for key, size in charged.items() if size > cutoff or key in pools(key)}
+
+
+def refundable(state: State, surviving: Mapping[str, int]) -> dict[str, int]:
+    """Return the bytes that a checkpoint frees in each of the `pools`, given what stays charged to each key."""
+    kept = Counter[str]()
+    for key, size in surviving.items():
+        kept.update(dict.fromkeys(pools(key), size))
+    return {key: max(0, size - kept[key]) for key, size in state.charged_bytes.items() if key in pools(key)}
 
 
 def refund(state: State, freed: Mapping[str, int]) -> None:
-    """Return the space that a checkpoint frees, which is given in bytes by the keys of `usage`.
+    """Return the space that a checkpoint frees, which is given as `refundable` computes it.
 
-    The parties within a part get the same fraction back, so a checkpoint needs no list of them. A party that has less
+    The parties within a pool get the same fraction back, so a checkpoint needs no list of them. A party that has less
     than a page left is forgotten.
     """
-    before = usage(state)
+    before = state.charged_bytes
     charged = {}
-    for key, size in state.charged_bytes.items():
-        (part,) = path(*split_key(key))
-        left = size * max(0, before[part] - freed.get(part, 0)) // max(1, before[part])
-        if left >= (1 if key == part else charges.PAGE_BYTES):
+    for key, size in before.items():
+        pool = pools(key)[-1]
+        total = before.get(pool, 0)
+        left = size * max(0, total - freed.get(pool, 0)) // max(1, total)
+        if left >= (1 if key == pool else charges.PAGE_BYTES):
             charged[key] = left
     state.charged_bytes = charged
 
@@ -288,8 +303,8 @@ def refund(state: State, freed: Mapping[str, int]) -> None:
 def resize_shares(state: State) -> None:
     """Shrink the shares as far as needed to keep the total, after the voters, the rules or the charges have changed.
 
-    The entries of a former voter stay on disk, and so do the entries that exceed a part that became smaller. The
-    shares pay for them, so that a change of voters never takes a reserve away.
+    The shares pay for `COMMON`, for the entries of a former voter, and for the entries that exceed a part that became
+    smaller. None of these can therefore take a reserve away.
     """
     epoch = state.epoch
     shares = {path(voter, Part.SHARE)[0] for voter in epoch.ids}

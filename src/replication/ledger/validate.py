@@ -106,15 +106,14 @@ def check_replayed_batch(state: State, batch: SignedBatch) -> list[CheckResult]:
 
 def check_proposal(state: State, proposal: Proposal, batch: Batch | None = None) -> CheckResult:
     """Check whether a new proposal would be accepted in the given state, in `batch` or else in a batch of its own."""
-    payer = quotas.payer(proposal)
     call = proposal.call
-    result = _check_request(state, proposal, payer) if call is None else _check_call(state, proposal, call)
+    result = _check_request(state, proposal) if call is None else _check_call(state, proposal, call)
     if result is not TAKES_EFFECT:
         return result
     size = charges.admission_bytes(proposal, state.epoch.n)
     if batch is not None and batch.root != state.block.last_batch_root:
         size += batch.length - len(proposal.line)
-    return _check_room(state, payer, size)
+    return _check_room(state, quotas.payer(proposal), size)
 
 
 def _check_room(state: State, payer: Payer, size: int) -> CheckResult:
@@ -128,7 +127,7 @@ def _check_room(state: State, payer: Payer, size: int) -> CheckResult:
     return _defer(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message)
 
 
-def _check_request(state: State, proposal: Proposal, payer: Payer) -> CheckResult:
+def _check_request(state: State, proposal: Proposal) -> CheckResult:
     """Check a proposal that is not a pending call."""
     for other in state.requested(proposal.request_id):
         earlier = other.proposal if isinstance(other, OpenProposal) else other
@@ -152,7 +151,7 @@ def _check_request(state: State, proposal: Proposal, payer: Payer) -> CheckResul
         actions = ", ".join(sorted(state.epoch.rules.actions))
         return _reject(Reason.UNKNOWN_ACTION, f"unknown action {proposal.action!r}. The voting rules allow: {actions}")
     rejection = _check_age(state, proposal) or _check_seen(state, proposal) or _check_restrictions(state, proposal)
-    return rejection or check_grant(state, proposal) or _check_capacity(state, proposal, payer)
+    return rejection or check_grant(state, proposal) or _check_capacity(state, proposal)
 
 
 def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
@@ -206,7 +205,7 @@ def _check_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
     payers += [payer for _, payer in state.restrictions.get(target, ())]
     # The shares have half of the slots, and the reserves a quarter. The rest is for the restrictions of former voters.
     slots = max(1, MAX_RESTRICTIONS // (8 if proposal.reserve else 2) // state.epoch.n)
-    payer = quotas.payer(proposal)
+    payer = quotas.slot_payer(proposal)
     has_slot = quotas.allowance(payer, slots, lambda key: sum(key in other for other in payers)) > 0
     if has_slot and total < MAX_RESTRICTIONS:
         return None
@@ -217,7 +216,7 @@ def _check_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
     return _defer(Reason.TOO_MANY_RESTRICTIONS, message)
 
 
-def _check_capacity(state: State, proposal: Proposal, payer: Payer) -> CheckResult:
+def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
     """Check that a proposal's payer has a slot for another open proposal, and no lock on the target (§17.3)."""
     is_change = proposal.action == GOVERNANCE
     # §17.7: reject an invalid change before anyone votes on it.
@@ -226,6 +225,7 @@ def _check_capacity(state: State, proposal: Proposal, payer: Payer) -> CheckResu
     # §17.3: governance proposals are counted separately, so that a client at its limit can still propose to raise the
     # limit or to remove a voter.
     slots = MAX_OPEN_CHANGES if is_change else state.epoch.rules.share(state.epoch.n)
+    payer = quotas.slot_payer(proposal)
     if quotas.allowance(payer, slots, lambda key: state.open_counts.get((key, is_change), 0)) <= 0:
         message = (
             f"{quotas.describe(payer)} has no slot for another open proposal, and any free slots are reserved for "
@@ -412,22 +412,12 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
 def check_record(state: State, signed: Signed) -> CheckResult:
     """Check whether a command that consists of one signed record would take effect in the given state."""
     result = _check_content(state, signed)
-    if result is not TAKES_EFFECT or _needs_no_room(state, signed):
+    if result is not TAKES_EFFECT or revoked_grant(signed.record):  # A grant has prepaid its revocation.
         return result
     size = charges.alone_bytes(len(encode(signed)) + charges.ENTRY_FIELDS_BYTES, state.epoch.n)
-    return _check_room(state, quotas.record_payer(state, signed, size), size)
-
-
-def _needs_no_room(state: State, signed: Signed) -> bool:
-    """Return whether a record is accepted even if the audit log is full, because another rule bounds it (§17.3)."""
-    record = signed.record
-    if revoked_grant(record):
-        return True
-    if isinstance(record, Relay):
-        return isinstance(record.statement.record, RemoveDevice)
-    if isinstance(record, Rejoin):
-        return signed.signer not in state.rejoined_ms
-    return isinstance(record, Close | NewView)
+    payer = quotas.record_payer(state, signed, size)
+    # §17.3: a record that no party pays for is accepted even if the audit log is full, because another rule bounds it.
+    return TAKES_EFFECT if payer == quotas.COMMON else _check_room(state, payer, size)
 
 
 def _check_content(state: State, signed: Signed) -> CheckResult:

@@ -295,7 +295,7 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
         head: The hash of the last of those entries.
         state: The SHA-256 of the state's content (see `verify.checkpoint`).
         length: The size of the state in bytes.
-        freed: The bytes that each part of the audit log gets back, by the part's key (see `ledger.quotas`).
+        freed: The bytes that each share, reserve and group of a reserve gets back (see `ledger.quotas.refundable`).
         time_ms: The time of that block.
     """
 

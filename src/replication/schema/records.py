@@ -448,8 +448,8 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
     `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
     ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
-    proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from one of
-    its reserves instead of its share. `repaired` is the proposer's `Epoch.repaired`. Only a grant proposal has a
+    proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from
+    its reserve instead of its share. `repaired` is the proposer's `Epoch.repaired`. Only a grant proposal has a
     `grant`.
     """
 

@@ -92,11 +92,12 @@ class ClusterRules:
     max_active_proposals: int = 100
     """The maximum number of open proposals, from 1 to 10,000.
 
-    The limit is divided equally among the voters, and a voter cannot use another voter's quota. Proposals from each of
-    a voter's reserves are counted separately. `acp` sets this key to 10,000 when it creates a cluster.
+    The limit is divided equally among the voters, and a voter cannot use another voter's quota. Each of the two
+    groups of a voter's reserve has as many slots again, and tool calls have their own. `acp` sets this key to 2,000
+    when it creates a cluster.
     """
     audit_log_mib: int = 6144
-    """The total size of each node's audit log in MiB, which is divided into a share and reserves for each voter.
+    """The total size of each node's audit log in MiB, which is divided into a share and a reserve for each voter.
 
     `acp audit archive` frees space. A cluster of n voters needs at least 2 * n * n MiB.
     """

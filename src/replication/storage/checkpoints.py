@@ -29,6 +29,7 @@ from replication.schema.records import (
     CommittedBallot,
     Entry,
     InclusionProof,
+    Signed,
     Tally,
 )
 from replication.schema.status_list import Approver
@@ -114,7 +115,7 @@ class _Builder:
         yield from self._add_records()
         self._keep_open_proposals_and_proofs()
         yield from self._add_blocks()
-        freed = {part: max(0, size - self._surviving[part]) for part, size in quotas.usage(state).items()}
+        freed = quotas.refundable(state, self._surviving)
         return Checkpoint(
             state.height, state.size, state.head, self._digest.hexdigest(), self._length, freed, state.time_ms
         )
@@ -172,7 +173,7 @@ class _Builder:
     def _add_record(self, finished: FinishedProposal) -> None:
         store = self._store
         earlier = store.record(finished.number)
-        part = quotas.payer(store.proposal_of(finished.entry))[0] if earlier is None else earlier.part
+        part = earlier.part if earlier else quotas.pools(quotas.payer(store.proposal_of(finished.entry))[-1])[-1]
         is_needed = finished.number in self._in_force or self._is_redeemable(finished)
         is_kept = is_needed and (earlier is None or earlier.is_kept)
         is_counted = finished.is_approved_call and finished.tally > self._gap
@@ -185,11 +186,12 @@ class _Builder:
             tally = store.data(finished.tally, Tally)
             self._keep(part, finished.entry, finished.tally)
             self._keep(part, *(vote.entry for vote in tally.votes.values()))
-            self._keep(part, *(approval.entry for approval in tally.approvals.values()))
             self._keep(quotas.COMMON[0], *tally.excluded.values())
-            for receipt in finished.receipts:
-                (share,) = quotas.path(receipt.executor, quotas.Part.SHARE)
-                self._keep(share if share in self._state.charged_bytes else quotas.COMMON[0], receipt.entry)
+            for sequence in (*(item.entry for item in tally.approvals.values()), *(r.entry for r in finished.receipts)):
+                # As in `quotas.record_payer`, the voter that signed a record pays, or else the first voter.
+                signer = store.data(sequence, Signed).signer
+                voter = signer if signer in self._state.epoch else self._state.epoch.ids[0]
+                self._keep(quotas.path(voter, quotas.Part.SHARE)[0], sequence)
 
     def _is_redeemable(self, finished: FinishedProposal) -> bool:
         rules = self._state.epoch.rules
@@ -200,7 +202,7 @@ class _Builder:
     def _keep_open_proposals_and_proofs(self) -> None:
         state = self._state
         for item in sorted(state.open.values(), key=lambda item: item.number):
-            self._keep(item.payer[0], *item.entries)
+            self._keep(item.payer[-1], *item.entries)
         changes = (decode(link, EpochProof).entry for link in self._store.epoch_proofs(0, state.epoch.number))
         self._keep(quotas.COMMON[0], *state.faulty.values(), *(entry.sequence for entry in changes))
 

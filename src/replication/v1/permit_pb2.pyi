@@ -1003,11 +1003,8 @@ class PermitHealth(_message.Message):
     QUOTAS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
-    ROOTS_LEFT_MS_FIELD_NUMBER: _builtins.int
     uncommitted_ms: _builtins.int
     """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
-    roots_left_ms: _builtins.int
-    """How long the voter's reserve for verdict roots still lasts. Not set while the voter's share pays for them."""
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
         """The fullest instance of each quota."""
@@ -1022,15 +1019,12 @@ class PermitHealth(_message.Message):
         quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
         problems: _abc.Iterable[Global___PermitProblem] | None = ...,
         uncommitted_ms: _builtins.int = ...,
-        roots_left_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "roots_left_ms", b"roots_left_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "problems", b"problems", "quotas", b"quotas", "roots_left_ms", b"roots_left_ms", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__roots_left_ms: _TypeAlias = _typing.Literal["roots_left_ms"]  # noqa: Y015
-    _WhichOneofArgType__roots_left_ms: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__roots_left_ms) -> _WhichOneofReturnType__roots_left_ms | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PermitHealth: _TypeAlias = PermitHealth  # noqa: Y015
 

@@ -72,7 +72,7 @@ class ProposalRecord(TaggedStruct, frozen=True, tag="proposalrecord"):
 
     Attributes:
         summary: The facts that the ledger needs to check later commands (`ledger.state.FinishedProposal`).
-        part: The part of the audit log to which the record stays charged.
+        part: The share, or the group of a reserve, to which the record stays charged.
         is_kept: Whether the state also has the proposal's audit entries.
         is_counted: Whether a limit can count the proposal's call. The state then has at least the proposal's own entry.
     """

@@ -269,12 +269,12 @@ def test_long_approval_reasons_exhaust_only_that_approvers_quota(builder: Ledger
     digests = [builder.decide("terminate", by="m2").digest for _ in range(30)]
     digests += [builder.decide("terminate", by="m3").digest for _ in range(30)]
     state = builder.store.state
-    before = state.charged_bytes["m1 share"]
-    for share in ("m2 share",), ("m3 share",):  # Proposers cannot block approvers by filling their own shares.
+    # Proposers cannot block approvers by filling their own shares, and the reserve pays if the relay's share is full.
+    for share in ("m1 share",), ("m2 share",), ("m3 share",):
         quotas.charge(state, share, quotas.room(state, share))
     reasons = [submit(builder, anna.approval(digest, reason="\0" * 1024)) for digest in digests]
     assert (reasons[0], reasons[-1]) == ("", "AUDIT_LOG_QUOTA_EXCEEDED")
-    assert (submit(builder, bob.approval(digests[-1])), builder.store.state.charged_bytes["m1 share"]) == ("", before)
+    assert submit(builder, bob.approval(digests[-1])) == ""
 
 
 def test_rules_that_require_approvers_for_governance_are_rejected() -> None:

@@ -188,7 +188,7 @@ def test_longest_entries_fit_the_lengths_that_admission_assumes(builder: LedgerB
 
 @pytest.mark.parametrize("deadline", ["window_ms", "expiry_ms"])
 def test_block_that_ends_all_proposals_of_faulty_voters_fits_an_export_line(deadline: str) -> None:
-    """Faulty voters have less than a third of the slots for calls, for proposals and for each of two reserves."""
+    """Faulty voters have less than a third of the slots for calls, for proposals and for each group of a reserve."""
     sample, most = 100, (MAX_PENDING_CALLS + 3 * MAX_ACTIVE_PROPOSALS) // 3
     builder = LedgerBuilder(rules=RULES)
     options: dict[str, Any] = {deadline: 3_600_000}

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec import Raw
+from tests.support.checkpoints import prepare
 from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
@@ -19,17 +20,14 @@ from replication.ledger import charges, quotas
 from replication.ledger.admission import MAX_MIXED_BATCH_BYTES, count_fitting
 from replication.ledger.quotas import Part
 from replication.ledger.results import Reason
-from replication.ledger.state import DAY_MS
 from replication.ledger.validate import check_proposal
 from replication.node.core.local_voter import LocalVoter
-from replication.node.verdicts.verdict_keeper import seal_interval_ms
-from replication.schema.epochs import Add, Remove, Replace, UpdateRules
+from replication.schema.epochs import Add, Remove, RepairClock, Replace, UpdateRules
 from replication.schema.records import NewView, Proposal, VerdictRoot, Vote
 from replication.schema.voting_rules import ClusterRules
+from replication.storage.checkpoints import prune
 from replication.storage.database import Store
 from replication.verify import verify_export
-
-VOTER_PARTS = [part for part in quotas.Part if part is not quotas.Part.COMMON]
 
 SMALL = replace(OPEN_ENDED, audit_log_mib=64)
 LARGE = {"log": "x" * 60_000}
@@ -161,24 +159,24 @@ def test_slots_that_clients_take_remain_for_others(builder: LedgerBuilder, field
 
 
 @pytest.mark.parametrize(
-    ("client", "action", "code", "part"),
+    ("client", "action", "code", "group"),
     [
-        (LOCAL_OPERATOR, "governance", FULL, "m1 operator"),
-        (LOCAL_OPERATOR, "release", Reason.TOO_MANY_PROPOSALS, "m1 operator"),
-        (LOCAL_OPERATOR, "restrict", Reason.TOO_MANY_RESTRICTIONS, "m1 operator"),
+        (LOCAL_OPERATOR, "governance", FULL, "(operator) (socket)"),
+        (LOCAL_OPERATOR, "release", Reason.TOO_MANY_PROPOSALS, "(operator) (socket)"),
+        (LOCAL_OPERATOR, "restrict", Reason.TOO_MANY_RESTRICTIONS, "(operator) (socket)"),
         (LOCAL_OPERATOR, "escalate", FULL, None),
         (LOCAL_OPERATOR, "quarantine", "", None),
-        ("alice", "quarantine", FULL, "m1 holds"),
+        ("alice", "quarantine", FULL, "(other) (clients)"),
         ("alice", "quarantine", Reason.TOO_MANY_PROPOSALS, None),
         ("alice", "restrict", FULL, None),
         ("alice", "governance", FULL, None),
     ],
 )
-def test_from_reserve_selects_the_part(
-    builder: LedgerBuilder, client: str, action: str, code: str, part: str | None
+def test_from_reserve_selects_the_group(
+    builder: LedgerBuilder, client: str, action: str, code: str, group: str | None
 ) -> None:
     reserved = quotas.from_reserve(builder.proposal(action, requested_by=client), code)
-    assert (reserved and quotas.payer(reserved)[0]) == part
+    assert (reserved and quotas.payer(reserved)[2].removeprefix("m1 reserve ")) == group
     assert reserved is None or quotas.from_reserve(reserved, code) is None
 
 
@@ -230,47 +228,73 @@ def test_full_log_refuses_roots_and_rejoins_but_no_view_change(builder: LedgerBu
     assert root() == ""
     assert quotas.usage(builder.store.state).keys() == {"m2 share"}
     fill(builder, ("m2 share",))
-    assert root() == ""
-    fill(builder, ("m2 roots",), quotas.COMMON)
     assert root() == FULL
+    fill(builder, ("m2 reserve",))
     assert reason(builder, builder.sign("m2", NewView, view=1, certificate="0" * 64)) == ""
     assert reason(builder, builder.rejoin("m2")) == ""
     builder.now_ms += 60_000
     assert reason(builder, builder.rejoin("m2", "ef" * 32)) == FULL
 
 
-@pytest.mark.parametrize(("voters", "longest_seconds"), [(4, 60), (7, 120), (10, 180)])
+NEVER_REFUSED: dict[str, Callable[[LedgerBuilder], object]] = {
+    "view changes": lambda builder: [
+        builder.block(builder.sign("m2", NewView, view=view, certificate="0" * 64)) for view in range(1, 30, 4)
+    ],
+    "first rejoins": lambda builder: [builder.block(builder.rejoin(voter)) for voter in builder.epoch.ids],
+    "clock repair": lambda builder: (builder.change(RepairClock()), builder.block()),
+}
+
+
+@pytest.mark.parametrize("entries", NEVER_REFUSED)
+def test_entries_that_are_never_refused_shrink_only_the_shares_until_a_checkpoint(
+    builder: LedgerBuilder, entries: str
+) -> None:
+    def taken(part: Part) -> int:
+        return quotas.fill(builder.store.state, "m3", part)[0]
+
+    NEVER_REFUSED[entries](builder)
+    common = quotas.usage(builder.store.state)[quotas.COMMON[0]]
+    assert taken(Part.SHARE) >= common // 4 > 0
+    assert taken(Part.RESERVE) == 0
+    before = taken(Part.SHARE)
+    builder.change(prepare(builder.store))
+    # The entries that end an epoch stay on the nodes, and stay charged.
+    assert taken(Part.SHARE) <= (0 if entries == "view changes" else before - 1)
+
+
 @pytest.mark.usefixtures("fast_signatures")
-def test_default_reserve_for_roots_lasts_30_days(voters: int, longest_seconds: int) -> None:
-    builder = LedgerBuilder(voters, rules=ClusterRules())
-    state = builder.store.state
-    assert seal_interval_ms(state, "m1", 1) == 1000
-    fill(builder, ("m1 share",))
-    interval_ms = seal_interval_ms(state, "m1", 1)
-    assert interval_ms <= 1000 * longest_seconds
-    assert quotas.roots_left(state, "m1") * interval_ms >= 30 * DAY_MS
+def test_checkpoints_are_not_charged_for_the_holds_that_stay_in_force() -> None:
+    builder = LedgerBuilder(rules=SMALL)
+    for number in range(4):
+        builder.decide(target=f"agent-{number}", reserve=True, evidence=LARGE, requested_by=LOCAL_OPERATOR)
+    charged = []
+    for _ in range(6):
+        checkpoint = builder.decide("governance", "", evidence=prepare(builder.store), reserve=True)
+        list(prune(builder.store))
+        charged.append(builder.store.state.charged_bytes[quotas.payer(checkpoint)[-1]])
+    assert charged[-1] < 2 * charged[0]
 
 
 @pytest.mark.parametrize("change", ["remove", "replace", "add", "shrink"])
 def test_parts_after_a_change_add_up_to_the_total(builder: LedgerBuilder, change: str) -> None:
-    fill(builder, *(quotas.path("m4", part) for part in VOTER_PARTS))
+    fill(builder, *(quotas.path("m4", part) for part in Part))
     changes = {
         "remove": Remove("m4"),
         "replace": Replace("m4", builder.voter("x1")),
         "add": Add(builder.voter("x1")),
-        "shrink": UpdateRules(replace(SMALL, audit_log_mib=40)),
+        "shrink": UpdateRules(replace(SMALL, audit_log_mib=48)),
     }
     builder.change(changes[change])
     if change == "add":
         builder.block(builder.rejoin("x1"))
     state = builder.store.state
-    parts = [quotas.COMMON, *(quotas.path(voter, part) for voter in state.epoch.ids for part in VOTER_PARTS)]
+    parts = [quotas.COMMON, *(quotas.path(voter, part) for voter in state.epoch.ids for part in Part)]
     most = sum(quotas.usage(state).values()) + sum(max(0, quotas.room(state, part)) for part in parts)
     assert 0 <= state.epoch.rules.audit_log_mib * 2**20 - most < 100
     assert refusal(builder, hold("alice")(builder)) == ""
 
 
-@pytest.mark.parametrize("spent", [["m1 operator"], ["m2 share", "m3 share", "m4 share", "m3 roots", "m4 roots"]])
+@pytest.mark.parametrize("spent", [["m1 reserve"], ["m2 share", "m3 share", "m4 share"]])
 def test_total_below_the_contents_is_refused(builder: LedgerBuilder, spent: list[str]) -> None:
     smaller = builder.proposal("governance", "", evidence=UpdateRules(replace(SMALL, audit_log_mib=32)))
     assert refusal(builder, smaller) == ""
@@ -279,11 +303,17 @@ def test_total_below_the_contents_is_refused(builder: LedgerBuilder, spent: list
 
 
 @pytest.mark.parametrize("voters", [1, 2, 4, 13, 100])
-def test_smallest_total_fits_proposals_in_the_operators_reserve(voters: int) -> None:
+def test_smallest_total_fits_a_checkpoint_beside_a_flood_of_the_socket(voters: int) -> None:
     names = [f"m{index}" for index in range(voters)]
     least_mib = 2 * voters**2
     ClusterRules(audit_log_mib=least_mib).require_satisfiable(names)
-    assert quotas.nominal_size(least_mib, voters, Part.OPERATOR) >= 3 * charges.deposit_bytes(voters)
+    size = quotas.nominal_size(least_mib, voters, Part.RESERVE)
+    socket, checkpoints = (
+        quotas.path("m0", Part.RESERVE, "(operator)", name) for name in ("(socket)", "(checkpoints)")
+    )
+    flooded = dict.fromkeys(socket, quotas.allowance(socket, size, lambda _: 0))
+    left = quotas.allowance(checkpoints, size, lambda key: flooded.get(key, 0))
+    assert left >= charges.deposit_bytes(voters) + 4 * charges.block_bytes(voters)
     with pytest.raises(ValueError, match="audit_log_mib"):
         ClusterRules(audit_log_mib=least_mib - 1).require_satisfiable(names)
 

@@ -148,7 +148,6 @@ def answered(evaluation: Evaluation) -> ProbeResult:
         (ProbeResult("", PermitHealth((QuotaUsage("account_pending_calls", 8, 10),))), ["warning"]),
         (ProbeResult("", PermitHealth(problems=(PermitProblem("verdicts_dropped", 1),))), ["warning"]),
         (ProbeResult("", PermitHealth((QuotaUsage("audit_log_client", 8, 10),))), ["warning"]),
-        (ProbeResult("", PermitHealth(roots_left_ms=0)), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
         (answered(failed_evaluation("", "raised KeyError")), ["warning"]),
         (answered(Evaluation(Answer.REVIEW, "policy_failed: no rule matched")), []),

@@ -162,10 +162,10 @@ def test_kept_receipts_stay_charged_to_their_signer(builder: LedgerBuilder) -> N
     hold = builder.decide(requested_by=LOCAL_OPERATOR, reserve=True)
     for _ in range(8):
         builder.decide(requested_by=LOCAL_OPERATOR, reserve=True, reject=True)
-    before = prepare(builder.store).freed["m1 operator"]
+    before = prepare(builder.store).freed["m1 reserve"]
     for _ in range(8):
         builder.block(builder.receipt("m4", hold, "failed", "\x01" * MAX_TEXT))
-    assert prepare(builder.store).freed["m1 operator"] > before - 4096  # The short record lists the receipts.
+    assert prepare(builder.store).freed["m1 reserve"] > before - 4096  # The short record lists the receipts.
     archive_all(builder)
     assert quotas.usage(builder.store.state)["m4 share"] > 8 * 6 * MAX_TEXT
 

@@ -13,7 +13,6 @@ from replication._util.codec import MalformedError, decode
 from replication.admin.doctor.checks import Finding, Severity
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
-from replication.api.renewal import describe_seconds
 from replication.node.core.permit_evaluator import Problem
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitRequest, SignedVerdicts, VerdictValue
 from replication.schema.records import VerdictCode
@@ -59,10 +58,7 @@ _QUOTAS: Final[Mapping[str, tuple[str, str]]] = {
     "account_pending_calls": ("an agent's quota of pending calls", _PENDING_ADVICE),
     "audit_log_share": ("the voter's share of the audit log", ARCHIVE_ADVICE),
     "audit_log_client": ("a client's or an agent's quota of the audit log", ARCHIVE_ADVICE),
-    "audit_log_holds": ("the voter's reserve for holds", ARCHIVE_ADVICE),
-    "audit_log_roots": ("the voter's reserve for verdict roots", ARCHIVE_ADVICE),
-    "audit_log_operator": ("the reserve of the voter's operator", ARCHIVE_ADVICE),
-    "audit_log_common": ("the common part of the audit log", ARCHIVE_ADVICE),
+    "audit_log_reserve": ("the voter's reserve in the audit log", ARCHIVE_ADVICE),
 }
 
 
@@ -153,10 +149,6 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             yield Finding(Severity.WARNING, node, message, advice)
-    if health.roots_left_ms is not None:
-        left = describe_seconds(health.roots_left_ms / 1000)
-        message = f"the voter's reserve pays for its verdict roots, and the voter can stop signing verdicts in {left}"
-        yield Finding(Severity.WARNING, node, message, ARCHIVE_ADVICE)
     if health.uncommitted_ms > UNCOMMITTED_WARNING_MS:
         yield Finding(
             Severity.WARNING,

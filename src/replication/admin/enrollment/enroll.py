@@ -92,8 +92,11 @@ from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
 from replication.verify.genesis_file import load_genesis
 
-DEFAULT_RULES: Final = ClusterRules(max_active_proposals=10_000)
-"""The default voting rules of a cluster: the library defaults, with a higher limit on open proposals."""
+DEFAULT_RULES: Final = ClusterRules(max_active_proposals=2_000)
+"""The default voting rules of a cluster: the library defaults, with a higher limit on open proposals.
+
+Each open proposal takes up to 35 KB of a node's memory, which `memory_mib` does not cover.
+"""
 
 
 MANUAL_POLICY: Final = PolicySettings()

@@ -24,7 +24,7 @@ from replication.ledger import quotas
 from replication.ledger.admission import split_evidence
 from replication.ledger.quotas import Part
 from replication.ledger.results import Outcome, Reason
-from replication.ledger.state import State
+from replication.ledger.state import Payer, State
 from replication.ledger.validate import check_proposal
 from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
@@ -98,9 +98,8 @@ def audit_log_usage(state: State, voter: str) -> Iterator[QuotaUsage]:
     if voter not in state.epoch:
         return
     for part in Part:
-        (key,) = quotas.COMMON if part is Part.COMMON else quotas.path(voter, part)
-        yield QuotaUsage(f"audit_log_{part}", quotas.used_bytes(state, key), max(1, quotas.part_size(state, key)))
-    for client, agent in chain(*_largest_payers(state, voter, Part.SHARE)):
+        yield QuotaUsage(f"audit_log_{part}", *quotas.fill(state, voter, part))
+    for client, agent in chain(*_largest_payers(state, quotas.path(voter, Part.SHARE))):
         payer = quotas.path(voter, Part.SHARE, client, agent)
         used = quotas.used_bytes(state, payer[-1])
         yield QuotaUsage("audit_log_client", used, max(1, used + max(0, quotas.room(state, payer))), client, agent)
@@ -110,28 +109,26 @@ def _trials(state: State, voter: str) -> Iterator[tuple[Operation, str, str]]:
     """Yield each operation to try with its client and its agent, which are empty for a new party."""
     for operation in Operation:
         yield operation, "", ""
-    clients, enforcers, accounts = _largest_payers(state, voter, Part.SHARE)
+    clients, enforcers, accounts = _largest_payers(state, quotas.path(voter, Part.SHARE))
     for client, _ in clients:
         yield Operation.PROPOSALS, client, ""
     for enforcer, account in (*enforcers, *_most_waiting(state), *accounts):
         yield Operation.REVIEWS, enforcer, account
-    for group, agent in _largest_payers(state, voter, Part.HOLDS)[-1]:
-        if group == quotas.AUTOMATIC:
-            yield Operation.AUTOMATIC_HOLDS, "", agent
+    for agent, _ in _largest_payers(state, quotas.path(voter, Part.RESERVE, *quotas.AUTOMATIC))[0]:
+        yield Operation.AUTOMATIC_HOLDS, "", agent
     for target in _most_restricted(state):
         for operation in (Operation.PROPOSALS, Operation.AUTOMATIC_HOLDS, Operation.HOLDS):
             yield operation, "", target
 
 
-def _largest_payers(state: State, voter: str, part: Part) -> list[list[_Party]]:
-    """Return the largest payers of each kind within a part: clients without agents, clients with agents, and agents."""
-    prefix = f"{quotas.path(voter, part)[0]} "
+def _largest_payers(state: State, parent: Payer) -> list[list[_Party]]:
+    """Return the largest payers of each kind below another: clients without agents, clients with agents, and agents."""
+    prefix = f"{parent[-1]} "
     used: dict[_Party, int] = {}
     for key in state.charged_bytes:
         if key.startswith(prefix):
             client, _, agent = key.removeprefix(prefix).partition(" ")
-            # Skip the approvers' quota. It pays only for stop requests, which use a reserve when the quota is full.
-            if client != quotas.APPROVERS:
+            if not client.startswith("("):  # A group, such as the approvers, is no client that could propose.
                 used[client, agent] = quotas.used_bytes(state, key)
     with_agents = {client for client, agent in used if agent}
     kinds = (
@@ -188,7 +185,7 @@ def _proposal(state: State, voter: str, operation: Operation, client: str, agent
 
 
 def _admit(state: State, proposal: Proposal) -> Outcome | None:
-    """Return the refusal of a proposal, or None. As in the `Propose` RPC, a reserve pays if the share does not."""
+    """Return the refusal of a proposal, or None. As in the `Propose` RPC, the reserve pays if the share does not."""
     outcome = check_proposal(state, proposal).outcome
     reserved = None if outcome is None else quotas.from_reserve(proposal, outcome.reason)
     return outcome if reserved is None else check_proposal(state, reserved).outcome

@@ -352,8 +352,7 @@ _SNAPSHOT_METRICS: Final = (
         "acp_permit_quota_used_ratio",
         "The used fraction of the fullest instance of each permit quota: account_queue, enforcer_queue, "
         "account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
-        "The audit log has audit_log_share, audit_log_client, audit_log_common, and the reserves audit_log_holds, "
-        "audit_log_roots and audit_log_operator. "
+        "The audit log has audit_log_share, audit_log_reserve and audit_log_client. "
         "`acp doctor` names the agent and the enforcement point.",
         lambda node: {usage.quota: usage.used / usage.limit for usage in node.permits.quotas},
         label="quota",

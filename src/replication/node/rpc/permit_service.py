@@ -812,7 +812,6 @@ class PermitService:
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
             problems=self.problems.recent(),
             uncommitted_ms=self.log.uncommitted_ms(),
-            roots_left_ms=self.log.roots_left_ms(),
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:

@@ -21,9 +21,8 @@ from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
-from replication.ledger.quotas import root_interval_ms, roots_left
 from replication.ledger.results import Reason
-from replication.ledger.state import DAY_MS, State
+from replication.ledger.state import DAY_MS
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
 from replication.node.runtime.driver import Driver
@@ -50,9 +49,6 @@ LOG_FILE: Final = "verdicts.db"
 CHECK_SECONDS: Final = 1.0
 """The interval at which the age of the open segment and the free space are checked."""
 
-MAX_SEAL_INTERVAL_MS: Final = 180_000
-"""The longest time for which a segment stays open, which leaves most of `MAX_UNCOMMITTED_VERDICT_MS` to commit it."""
-
 CHECKS_PER_EXPIRY: Final = 60
 RETRY_SECONDS: Final = 5.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
@@ -61,11 +57,6 @@ MAX_REFILLS: Final = 5
 """The maximum number of extra searches that fill up a page after reviewed calls have been filtered out of it."""
 
 _log = logging.getLogger(__name__)
-
-
-def seal_interval_ms(state: State, voter: str, configured_seconds: int) -> int:
-    """Return the time for which a segment stays open. It is longer while the voter's reserve pays for the roots."""
-    return max(1000 * configured_seconds, min(root_interval_ms(state, voter), MAX_SEAL_INTERVAL_MS))
 
 
 class VerdictKeeper:
@@ -159,17 +150,6 @@ class VerdictKeeper:
         since_ms = self._file.unrecorded_since_ms if self._is_open else None
         return 0 if since_ms is None else max(host_time_ms() - since_ms, 0)
 
-    def roots_left_ms(self) -> int | None:
-        """Return the time until the voter's reserve for verdict roots runs out if verdicts keep arriving.
-
-        The result is None while the roots still fit into the voter's share of the audit log.
-        """
-        state = self._driver.core.application.state
-        voter = self._driver.core.voter
-        if not root_interval_ms(state, voter):
-            return None
-        return roots_left(state, voter) * seal_interval_ms(state, voter, self._settings.commit_interval_seconds)
-
     async def maintain(self) -> None:
         """Commit the Merkle root of each segment to the audit log, and delete old verdicts, until canceled.
 
@@ -190,12 +170,8 @@ class VerdictKeeper:
                 await self._verdict_logged.wait()
             else:
                 await asyncio.sleep(CHECK_SECONDS)
-                core = self._driver.core
-                interval_ms = seal_interval_ms(
-                    core.application.state, core.voter, self._settings.commit_interval_seconds
-                )
                 # The age is negative if the clock was set back.
-                if abs(host_time_ms() - since_ms) >= interval_ms:
+                if abs(host_time_ms() - since_ms) >= 1000 * self._settings.commit_interval_seconds:
                     self._require_usable()
                     self._file.seal()
 
