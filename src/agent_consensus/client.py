@@ -276,7 +276,7 @@ class PermitClient(_SidecarClient):
                 outlasts an outage, and interrupting it withdraws nothing.
 
         Returns:
-            At most 128 calls: those that approvers can see, then the decided ones, and then the queued ones.
+            At most 128 calls: those in review, and then the decided ones.
 
         Raises:
             PermitUnavailableError: The sidecar is down, or cannot read its calls.
@@ -296,7 +296,7 @@ class PermitClient(_SidecarClient):
                 outlasts an outage, and interrupting it withdraws nothing.
 
         Returns:
-            At most 128 calls: those that approvers can see, then the decided ones, and then the queued ones.
+            At most 128 calls: those in review, and then the decided ones.
 
         Raises:
             PermitUnavailableError: The sidecar is down, or cannot read its calls.

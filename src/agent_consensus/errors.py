@@ -22,8 +22,9 @@ ReplicationError
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 if TYPE_CHECKING:  # `acp --help` imports this module, and must not load msgspec.
     from agent_consensus.pending import PendingCall
@@ -111,6 +112,14 @@ class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
         self.result = result
 
 
+REFUSAL: Final = re.compile(
+    r' may not (?:call [^"\n]+|run): '
+    r'|the (?:pending )?call of (?>[^"\n]+? by ).+: '  # The names of tools and agents can contain spaces.
+    r"|The call is pending as |no permit: "
+)
+"""The phrases with which a client refuses a call. Many message formats cannot mark a tool's message as an error."""
+
+
 class PermitError(ReplicationError, reason="NO_PERMIT"):
     """The tool call has no valid permit and must not be executed.
 
@@ -126,7 +135,8 @@ class PermitError(ReplicationError, reason="NO_PERMIT"):
 
     def __init__(self, message: str, *, reasons: Mapping[str, str] | None = None, proposal_id: str = "") -> None:
         """Create the error from a message, the voters' reasons and the call's proposal."""
-        super().__init__(message)
+        # A transcript must recognize every refusal, also after an application has put its own words before it.
+        super().__init__(message if REFUSAL.search(message, 0, 200) else f"no permit: {message}")
         self.reasons = dict(reasons or {})
         self.proposal_id = proposal_id
 
@@ -139,9 +149,9 @@ class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
 
 
 class ReviewExpiredError(PermitDeniedError, reason="REVIEW_EXPIRED"):
-    """The tool call needed human approval, and no approver decided in time.
+    """The tool call needed human approval, and no approver decided in time, or too many other calls were waiting.
 
-    Give the message to the model, as for any denial. A new call starts a new review.
+    Give the message to the model, as for any denial. A new call starts a new review if it finds a free slot.
     """
 
 
@@ -156,8 +166,7 @@ class AlreadyResumedError(PermitError, reason="CALL_ALREADY_RESUMED"):
 class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
     """The tool call is waiting for human approval and must not be executed yet.
 
-    Repeat the call later with the same `conversation` or `idempotency_key`, and the same arguments. `proposal_id` is
-    empty while the call waits for a free slot in the approvers' queue.
+    Repeat the call later with the same `conversation` or `idempotency_key`, and the same arguments.
 
     Attributes:
         call: The `PendingCall`, with its arguments, findings, deadline, link and idempotency key.

@@ -50,8 +50,8 @@ class PendingCall(Struct, frozen=True, kw_only=True):
     They can quote untrusted text, so do not pass them to a model.
     """
     deadline: datetime
-    """The time at which the review expires, in UTC. A queued call gets a later deadline when approvers receive it."""
+    """The time at which the review expires, in UTC."""
     proposal_id: str
-    """The ID for `acp approve`, or an empty string while the call is queued."""
+    """The ID for `acp approve`, or an empty string until the voters have received the call."""
     url: str
-    """The call's page in the console. It is empty while the call is queued, and without `acp sidecar --console`."""
+    """The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`."""

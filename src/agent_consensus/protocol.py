@@ -163,6 +163,6 @@ class Refusal(Struct, frozen=True, omit_defaults=True):
     code: Annotated[str, Meta(description="The stable error code.")]
     message: Annotated[str, Meta(description="An explanation for the model. It contains no argument values.")]
     reasons: Annotated[dict[str, str], Meta(description="The reason of each voter or approver.")]
-    proposal_id: Annotated[str, Meta(description="The proposal on which approvers vote. It is empty while queued.")]
+    proposal_id: Annotated[str, Meta(description="The proposal on which approvers vote. It may be empty.")]
     idempotency_key: Annotated[str, Meta(description="The key to send when retrying a pending call, if any.")]
     call: Annotated[PendingCall | None, Meta(description="The call, if it is pending.")] = None

@@ -93,6 +93,11 @@ class LifeCycleTests:
         assert "too much" in run.step()
         assert run.paid == [900]
 
+    def test_call_without_a_slot_tells_the_model_and_the_run_continues(self, bank: Cluster, crowded: str) -> None:
+        run = self.run(bank, 2000, 900, name=crowded)
+        assert "retry later" in run.step()
+        assert (run.paid, run.is_paused) == ([900], False)
+
     def test_approval_is_used_once_and_only_by_its_conversation(self, bank: Cluster) -> None:
         first = self.run(bank, 2000)
         first.step()

@@ -244,7 +244,7 @@ def test_approval_does_not_undo_a_change_by_another_capability(bank: Cluster) ->
     assert run.paid == [100]
 
 
-def test_more_parallel_calls_than_the_queue_holds_all_run_after_approval(bank: Cluster) -> None:
+def test_parallel_calls_all_run_after_approval(bank: Cluster) -> None:
     amounts = [2001, 2002, 2003, 2004, 2005]
     run = PydanticRun(bank, *amounts)
     permits = bank.permits()

@@ -195,6 +195,14 @@ class LedgerBuilder:
         }
         return PermitRequest(cluster=self.genesis.cluster, agent=agent, **fields)
 
+    def with_grant(self, permit: Permit, number: int, voters: str) -> Permit:
+        """Return a permit in which some voters allow the call because of a grant."""
+        verdict = PermitVerdict.to(permit.request, 1, VerdictValue.ALLOW, "", grants=(number, number))
+        batches = {
+            voter: SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)) for voter in voters.split()
+        }
+        return replace(permit, verdicts=permit.verdicts | {voter: batch.proof(0) for voter, batch in batches.items()})
+
     def reviewed(self, request: PermitRequest, **values: VerdictValue | None) -> Permit:
         """Return a request with every voter's signed verdict: `review`, unless `values` has another one or None."""
         proofs = {}

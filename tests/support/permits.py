@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -15,7 +17,8 @@ from tests.support import acp_processes
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from agent_consensus import results
+from agent_consensus import PermitClient, results
+from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.formats.names import covers
 from replication._util.codec import decode, encode
 from replication.admin.enrollment.addresses import pick_free_ports
@@ -168,6 +171,18 @@ def running_sidecar(cluster: Cluster | Path, *options: str, address: str = "") -
     finally:
         process.terminate()
         process.wait(30)
+
+
+def fill_slots(permits: PermitClient, agent: str) -> None:
+    """Use the 128 slots of an agent of the bank, with more simultaneous calls than that."""
+
+    async def request_all() -> list[object]:
+        calls = (permits.apermit(agent, "pay", {"amount": 3000 + number}, wait=False) for number in range(140))
+        return list(await asyncio.gather(*calls, return_exceptions=True))
+
+    results = asyncio.run(request_all())
+    assert Counter(map(type, results)) == {PermitPendingError: 128, ReviewExpiredError: 12}
+    assert all(result.proposal_id for result in results if isinstance(result, PermitPendingError))
 
 
 def approvers_decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:

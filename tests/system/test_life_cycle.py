@@ -20,6 +20,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
+from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication import Gate
 from replication.api.messages import ProposalInfo
@@ -35,14 +36,14 @@ from replication.permits.enforcer import Evaluation
 from replication.schema.voting_rules import ClusterRules
 
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
-QUEUE_SIZE = 6
+SLOTS = 6
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    rules = ClusterRules(max_pending_calls_per_account=QUEUE_SIZE)
+    rules = ClusterRules(max_pending_calls_per_account=SLOTS)
     with bank_cluster(tmp_path_factory.mktemp("bank"), rules=rules) as bank:
         yield bank
 
@@ -225,25 +226,19 @@ def test_caller_lists_and_withdraws_only_its_own_calls(cluster: Cluster) -> None
             owner.permit("shop/a/helper", "pay", LARGE, idempotency_key="k", wait=False)
 
 
-def test_full_queue_keeps_calls_pending_and_submits_them_when_a_slot_frees(
-    cluster: Cluster, permits: PermitClient
-) -> None:
-    errors = [pending(permits, "busy", idempotency_key=str(number)) for number in range(QUEUE_SIZE + 1)]
-    assert [bool(error.proposal_id) for error in errors] == [True] * QUEUE_SIZE + [False]
+def test_call_without_a_slot_is_withdrawn_and_can_be_retried_later(cluster: Cluster, permits: PermitClient) -> None:
+    errors = [pending(permits, "busy", idempotency_key=str(number)) for number in range(SLOTS)]
+    with pytest.raises(ReviewExpiredError):
+        permits.permit("busy", "pay", LARGE, idempotency_key="excess")
+    cluster.settle()
+    with cluster.client() as client:
+        [refused] = [item for item in client.list_proposals() if item.target == "busy" and item.decided]
+    assert refused.tally is not None
+    assert (refused.tally.cause, len(permits.pending("busy"))) == ("withdrawn", SLOTS)
     assert pending(permits, "neighbor").proposal_id
     permits.withdraw(errors[0].call)
-    known = {error.proposal_id for error in errors}
-    [submitted] = until(lambda: {proposal.id for proposal in open_calls(cluster, "busy")} - known)
-    assert pending(permits, "busy", idempotency_key=str(QUEUE_SIZE)).proposal_id == submitted
-
-
-def test_call_beyond_the_local_queue_limit_is_unavailable_rather_than_denied(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    call = ToolCall(agent="crowded", tool="pay", arguments=encode_arguments(LARGE))
-    monkeypatch.setattr("replication.permits.store.MAX_QUEUED_CALLS", 0)
-    with pytest.raises(PermitUnavailableError, match="too many calls"):
-        asyncio.run(admit_in_this_process(cluster, call))
+    cluster.settle()
+    assert pending(permits, "busy", idempotency_key="excess").proposal_id
 
 
 def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(

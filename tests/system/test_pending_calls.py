@@ -232,14 +232,13 @@ def test_call_submitted_to_every_node_has_one_proposal_that_any_node_withdraws(c
     assert "withdrew the call" in " ".join(cluster.acp("show", proposal_id).out.split())
 
 
-def test_full_account_queues_only_its_own_calls_until_a_quarantine_closes_them(cluster: Cluster) -> None:
+def test_full_account_refuses_only_its_own_calls_until_a_quarantine_closes_them(cluster: Cluster) -> None:
     agent = new_agent()
     calls = [reviewed(cluster, f"{agent}/{number}") for number in range(12)]
     with ThreadPoolExecutor(10) as pool:
         assert len(set(pool.map(partial(submitted, cluster), calls[:10]))) == 10
-    queued = rpc(cluster, calls[10])
-    assert (queued.decision, queued.proposal_id) == (Decision.PENDING, "")
-    assert "max_pending_calls_per_account" in queued.reason
+    excess = rpc(cluster, calls[10])
+    assert (excess.decision, excess.proposal_id, excess.is_full) == (Decision.PENDING, "", True)
     assert rpc(cluster, calls[11], key="secret").decision is Decision.NO_QUORUM
     bystander = submitted(cluster, reviewed(cluster, new_agent()))
     hold = cluster.decide(agent)
@@ -289,6 +288,10 @@ def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster)
         assert list(viewer.grants()) == [info]
         verdicts = signed_form(send(conversation="during")).verdicts.values()
         assert {proof.verdict.grants for proof in verdicts} == {(int(info.proposal_id.removeprefix("prop-")),)}
+        partly_granted = {"to": "x@example.com", "cc": "y@example.com"}
+        send_copy = partial(cluster.permits().permit, "mailer", "send", partly_granted, conversation="c", wait=False)
+        with pytest.raises(PermitPendingError) as resting:
+            send_copy()
         with pytest.raises(ConflictError):
             viewer.call(request(bob, grant.until(grant.ends_ms + 1)))
 
@@ -298,6 +301,11 @@ def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster)
             viewer.call_confirmed(messages.SubmitStatementRequest(encode(bob.revokes(info.proposal_id))))
         with pytest.raises(PermitPendingError):
             send(conversation="after")
+        cluster.settle()
+        assert "rested on a grant" in " ".join(cluster.acp("show", resting.value.proposal_id).out.split())
+        with pytest.raises(PermitPendingError) as again:
+            send_copy()
+        assert (len(resting.value.call.findings), len(again.value.call.findings)) == (1, 2)
 
 
 def test_operators_create_and_revoke_a_grant(cluster: Cluster) -> None:

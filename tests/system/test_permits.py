@@ -28,6 +28,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, unt
 
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
+from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication._util.codec import decode, encode
 from replication.admin.enrollment import enroll as enrollment
@@ -280,10 +281,9 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(
             while decision not in exercised:  # The enforcer tries node-1 first only if its verdict arrived early.
                 with pytest.raises(PermitPendingError, match="prop-"):
                     await admit(f"agent-{secrets.token_hex(4)}")
-            for _ in range(4):
-                with pytest.raises(PermitPendingError) as waiting:
+            for error in *[PermitPendingError] * 3, ReviewExpiredError:  # The agent has three slots.
+                with pytest.raises(error):
                     await admit("eager")
-            assert not waiting.value.proposal_id, "the last call is queued"
 
     cluster.stop("node-1")
     calls: Any = {

@@ -7,11 +7,12 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from tests.support.permits import RunningSidecar
+from tests.support.permits import RunningSidecar, fill_slots
 from tests.typescript.project import Node, call
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import ReplicationError
+from agent_consensus.formats.messages import from_messages
 
 pytestmark = pytest.mark.cluster
 
@@ -103,6 +104,22 @@ def test_clients_get_same_outcome_and_voters_judge_same_values(
 @pytest.mark.parametrize("name", ONLY_IN_PYTHON)
 def test_value_that_javascript_cannot_pass_safely_is_invalid(results: dict[str, Any], name: str) -> None:
     assert results[name]["code"] == "TOOL_CALL_INVALID"
+
+
+def test_refusal_of_typescript_client_supplies_no_origin(results: dict[str, Any]) -> None:
+    refusals = [
+        result["message"] for result in results.values() if result.get("code", "").startswith(("PERMIT", "TOOL"))
+    ]
+    entries = from_messages([{"role": "tool", "name": "lookup", "content": f"Error: {text}"} for text in refusals])
+    assert {entry.tool for entry in entries} == {""}
+
+
+def test_call_without_a_slot_is_a_denial_for_the_model(node: Node, sidecar: RunningSidecar) -> None:
+    token = sidecar.token("crowded")
+    fill_slots(PermitClient(node.address, token), "crowded")
+    (result,) = node.result("calls.js", [call("protect", "crowded", '{"amount": 2000}')], ACP_SIDECAR_TOKEN=token)
+    assert result["code"] == "REVIEW_EXPIRED"
+    test_refusal_of_typescript_client_supplies_no_origin({"": result})
 
 
 @pytest.mark.parametrize("agent", [AGENT, f"{AGENT}/a&b", "", "no name", "agent-8"])

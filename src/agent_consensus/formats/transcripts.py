@@ -6,7 +6,6 @@ host. A permit request commits to the transcript's head, and the entries travel 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from hashlib import sha256
@@ -14,6 +13,8 @@ from itertools import islice
 from typing import Final
 
 from msgspec import Struct, json
+
+from agent_consensus.errors import REFUSAL
 
 EMPTY_HEAD: Final = sha256(b"acp/transcript/v1").hexdigest()
 """The head of a transcript without entries."""
@@ -26,13 +27,6 @@ ENTRY_OVERHEAD_BYTES: Final = 512
 
 MAX_CALL_DISTANCE: Final = 256
 """The number of entries before a result in which `record` looks for the result's call."""
-
-_REFUSAL: Final = re.compile(
-    r' may not call [^"\n]+: '
-    r'|the (?:pending )?call of (?>[^"\n]+? by ).+: '  # The names of tools and agents can contain spaces.
-    r"|The call is pending (?:as|in the queue) "
-)
-"""The phrases with which a client refuses a call. Many message formats cannot mark a tool's message as an error."""
 
 _REFUSAL_SEARCH_CHARACTERS: Final = 1024
 
@@ -196,7 +190,7 @@ def record(transcript: Transcript, entries: Iterable[TranscriptEntry]) -> Transc
             break
         tool = entry.tool or _tool_of_call(transcript, entry)
         call_id = entry.call_id
-        if entry.kind == EntryKind.RESULT and _REFUSAL.search(entry.text, 0, _REFUSAL_SEARCH_CHARACTERS):
+        if entry.kind == EntryKind.RESULT and REFUSAL.search(entry.text, 0, _REFUSAL_SEARCH_CHARACTERS):
             tool = call_id = ""
         try:
             longer = transcript.extend([TranscriptEntry(entry.kind, entry.text, tool, call_id)])

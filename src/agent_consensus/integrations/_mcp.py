@@ -136,9 +136,7 @@ def outcome(error: PermitError) -> dict[str, Any]:
 
 def pending_text(error: PermitPendingError) -> str:
     """Return the status of a pending call."""
-    if error.proposal_id:
-        return f"The call is pending as {error.proposal_id} and needs human approval."
-    return "The call is pending in the queue for human approval."
+    return f"The call is pending as {error.proposal_id} and needs human approval."
 
 
 def refusal_text(error: PermitError) -> str:

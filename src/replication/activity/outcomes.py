@@ -40,6 +40,8 @@ class Outcome(StrEnum):
     """The enforcement point withdrew the call from review."""
     AGENT_STOPPED = "agent_stopped"
     """A quarantine or a termination of the agent closed the review."""
+    CANCELED = "canceled"
+    """The review rested on a grant that was revoked or has expired."""
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
@@ -57,7 +59,7 @@ class Outcome(StrEnum):
 
 
 _RANKS: Final = (Outcome.ALLOWED, Outcome.REVIEW, Outcome.DENIED, Outcome.ERROR, Outcome.UNKNOWN)
-_UNANSWERED: Final = (Outcome.EXPIRED, Outcome.WITHDRAWN, Outcome.AGENT_STOPPED)
+_UNANSWERED: Final = (Outcome.EXPIRED, Outcome.WITHDRAWN, Outcome.AGENT_STOPPED, Outcome.CANCELED)
 
 
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
@@ -93,6 +95,7 @@ _BY_DECISION: Final = {
 _BY_CAUSE: Final[Mapping[TallyCause | None, Outcome]] = {
     TallyCause.WITHDRAWN: Outcome.WITHDRAWN,
     TallyCause.BLOCKED: Outcome.AGENT_STOPPED,
+    TallyCause.GRANT_ENDED: Outcome.CANCELED,
 }
 
 _AUTOMATIC_OUTCOMES: Final = {

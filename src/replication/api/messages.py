@@ -641,7 +641,7 @@ class ApprovalStatus(Struct, frozen=True):
 
     `proposal_id` is empty if the call has no proposal, and `certificate` is empty until a proposal has ended. The
     decision `NO_QUORUM` means that the call was withdrawn, expired or was closed by a hold. `reason` explains such an
-    end, or why a pending call has no proposal yet.
+    end, or why a pending call has no proposal yet. `is_full` says that it gets none until other calls end.
     """
 
     proposal_id: Annotated[str, Meta(pattern=r"\A(?:prop-(?:[0-9]{4}|[1-9][0-9]{4,14}))?\Z")]
@@ -649,6 +649,8 @@ class ApprovalStatus(Struct, frozen=True):
     certificate: str = ""
     reason: Text = ""
     deadline_ms: Number = 0
+    cause: TallyCause | None = None
+    is_full: bool = False
 
 
 class ChainVerification(Struct, frozen=True):

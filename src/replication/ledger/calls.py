@@ -178,6 +178,13 @@ def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, st
     return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
 
 
+def account_slots(state: State, enforcer: str, account: str) -> int:
+    """Return how many pending calls an account may have, so that it leaves slots for its enforcement point's others."""
+    rules = state.epoch.rules
+    others = state.pending_calls[enforcer,] - state.pending_calls[enforcer, account]
+    return min(rules.max_pending_calls_per_account, max(0, rules.max_pending_calls_per_enforcer - others) * 3 // 4)
+
+
 def claim_error(state: State, claim: Claim) -> tuple[str, VerdictCode] | None:
     """Return the reason and the code if a call belongs to another replica. `claim` is a result of `Claim.within`."""
     approved = state.approved_claim(claim.key)

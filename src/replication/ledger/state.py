@@ -31,6 +31,7 @@ from replication.schema.records import (
     CountedApproval,
     Entry,
     InclusionProof,
+    PendingCall,
     Proposal,
     Tally,
     TallyCause,
@@ -621,12 +622,17 @@ class State:
             return ""
         return next(filter(None, map(self.block.blocked.get, lineage(item.proposal.target))), "")
 
+    def has_lost_grant(self, call: PendingCall) -> bool:
+        """Return whether a call rests on a grant that is not in force."""
+        return not call.grants <= self.grants.by_number.keys()
+
     def void_cause(self, item: OpenProposal) -> TallyCause | None:
         """Return why the current block cancels an open proposal, or None if the block does not cancel it.
 
         A release cancels the proposed holds that it covers, a governance change cancels conflicting governance
         proposals, and a quarantine or terminate cancels the pending calls of its family. A revocation cancels the
-        agent's proposed grants, as does the last grant that fits. A canceled proposal ends without a decision.
+        agent's proposed grants, as does the last grant that fits. The end of a grant cancels the pending calls that
+        rest on it. A canceled proposal ends without a decision.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.
         """
@@ -634,6 +640,8 @@ class State:
             return TallyCause.RELEASED  # §17.6
         if self.blocked_by(item):
             return TallyCause.BLOCKED  # §17.9
+        if item.proposal.call is not None and self.has_lost_grant(item.proposal.call):
+            return TallyCause.GRANT_ENDED  # §17.13
         agent = item.proposal.target
         if item.proposal.grant is not None and (agent in self.block.revoked or not self.grants.has_room(agent)):
             return TallyCause.SUPERSEDED  # §17.13

@@ -18,7 +18,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import claim_error, find_call, is_withdrawal_key, quota_keys
+from replication.ledger.calls import account_slots, claim_error, find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.grants import check_grant, check_revocation
 from replication.ledger.results import (
@@ -259,6 +259,9 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
     # A call that is already withdrawn never becomes pending, so it needs no slot.
     if call.withdrawal_key:
         return TAKES_EFFECT
+    # §17.13: a faulty voter or enforcement point could keep the verdicts until after a revocation.
+    if state.has_lost_grant(call):
+        return _defer(Reason.GRANT_REFUSED, "the call's verdicts rest on a grant that has ended")
     # Two replicas can both have their verdicts before either call is committed.
     if proposal.claim is not None and (error := claim_error(state, proposal.claim)):
         return _defer(Reason.REQUEST_ID_REUSED, error[0])
@@ -270,17 +273,17 @@ def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
     if (hold := state.blocking_hold(proposal.target)) is not None:
         return _defer(Reason.AGENT_BLOCKED, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
     rules = state.epoch.rules
-    cluster, enforcer, account = keys = quota_keys(proposal)
+    cluster, _, account = keys = quota_keys(proposal)
     if proposal.is_automatic_call:
         is_full = any(state.automatic_calls[key] >= size for key, size in zip(keys, AUTOMATIC_CALL_SLOTS, strict=True))
         return _defer(Reason.TOO_MANY_PROPOSALS, "too many calls under a limit are open") if is_full else None
+    # The account's slots keep its enforcement point within `max_pending_calls_per_enforcer`.
     for key, owner, limit, rule in (
-        (account, f"agent {account[1]}", rules.max_pending_calls_per_account, "max_pending_calls_per_account"),
-        (enforcer, enforcer[0], rules.max_pending_calls_per_enforcer, "max_pending_calls_per_enforcer"),
-        (cluster, "the cluster", rules.max_pending_calls, "max_pending_calls"),
+        (account, f"agent {account[1]}", account_slots(state, *account), "_per_account or _per_enforcer"),
+        (cluster, "the cluster", rules.max_pending_calls, ""),
     ):
         if state.pending_calls[key] >= limit:
-            return _defer(Reason.TOO_MANY_PROPOSALS, f"{owner} has reached its limit of {limit} pending calls ({rule})")
+            return _defer(Reason.TOO_MANY_PROPOSALS, f"{owner} has used its {limit} slots (max_pending_calls{rule})")
     return None
 
 
@@ -404,6 +407,8 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
         message = f"{finished.id} was withdrawn, because the agent no longer waits for the tool call"
     elif finished.cause == TallyCause.CLOCK_REPAIR:
         message = f"{finished.id} was ended by a clock repair. Propose it again if it is still needed"
+    elif finished.cause == TallyCause.GRANT_ENDED:
+        message = f"{finished.id} was canceled, because it rested on a grant that was revoked or has expired"
     elif finished.cause == TallyCause.BLOCKED:
         message = f"{finished.id} was closed, because its agent was quarantined or terminated"
     return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)

@@ -21,7 +21,7 @@ from replication.errors import InvalidArgumentError, ReplicationError
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import Permit
-from replication.schema.records import MAX_REASON
+from replication.schema.records import MAX_REASON, TallyCause
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
 from replication.verify.permits import check_approval
@@ -31,6 +31,11 @@ APPROVAL_REQUEST_SECONDS: Final = 5.0
 
 MIN_WAIT_SECONDS: Final = 1.0
 """The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""
+
+SUBMISSION_SECONDS: Final = 15.0
+"""The time for which a request is repeated while the voters are too busy to propose its call."""
+
+RETRY_SECONDS: Final = 0.25
 
 MAX_HEDGE_SECONDS: Final = 2.0
 """The total delay that f unresponsive voters can add to a request."""
@@ -49,6 +54,8 @@ class Review:
             The reasons of approvers who rejected the call are under `@NAME`.
         deadline_ms: The time at which the call's open proposal ends at the latest, or 0 if it has none.
         lost_race: Whether the voters rejected the call without a human, as they do if other calls used up a limit.
+        cause: What ended a call without a decision, if that is known.
+        is_full: Whether the call gets no proposal until other calls end, because it has no slot.
     """
 
     decision: Decision | None
@@ -57,6 +64,13 @@ class Review:
     reasons: dict[str, str] = field(default_factory=dict)
     deadline_ms: int = 0
     lost_race: bool = False
+    cause: TallyCause | None = None
+    is_full: bool = False
+
+    @property
+    def is_unproposed(self) -> bool:
+        """Whether the voters have responded, but have not proposed the call."""
+        return self.decision is Decision.PENDING and not self.proposal_id
 
     @property
     def has_ended(self) -> bool:
@@ -111,6 +125,17 @@ class Approvals:
             rpc.exception()  # Otherwise asyncio logs the error of an RPC whose response was no longer needed.
 
     async def _ask(self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + SUBMISSION_SECONDS
+        while True:
+            review = await self._ask_once(build, permit, voters, wait_seconds)
+            if not review.is_unproposed or review.is_full or clock() >= deadline:
+                return review
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _ask_once(
+        self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float
+    ) -> Review:
         async def call_voter(voter: Voter) -> ApprovalStatus:
             endpoint = Endpoint(voter.address, voter.id)
             calling = self._transport.call_once(endpoint, build(), APPROVAL_REQUEST_SECONDS + wait_seconds)
@@ -138,9 +163,9 @@ class Approvals:
                 except ReplicationError as error:
                     errors[voter.id] = str(error)
                 review = self._agreed(statuses, voters)
-                # While the call is queued, the next voter may have room for it. The last f voters may never respond.
-                is_queued = review is not None and review.decision is Decision.PENDING and not review.proposal_id
-                if review is not None and (not is_queued or len(statuses) >= voters.n - voters.max_faulty):
+                # The next voter may be less busy, or have more room. The last f voters may never respond.
+                is_open = review is not None and review.is_unproposed and not review.is_full
+                if review is not None and (not is_open or len(statuses) >= voters.n - voters.max_faulty):
                     return review
         is_pending = sum(status.decision is Decision.PENDING for status in statuses.values()) > voters.max_faulty
         return Review(Decision.PENDING) if is_pending else Review(None, reasons=errors)
@@ -152,16 +177,18 @@ class Approvals:
 
     def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:
         """Return the status that more than f voters reported, or None."""
-        counts = Counter((status.decision, status.proposal_id, status.deadline_ms) for status in statuses.values())
-        for (decision, proposal_id, deadline_ms), count in counts.most_common(1):
+        counts = Counter(
+            (item.decision, item.proposal_id, item.deadline_ms, item.cause, item.is_full) for item in statuses.values()
+        )
+        for (decision, proposal_id, deadline_ms, cause, is_full), count in counts.most_common(1):
             if count <= voters.max_faulty:
                 return None
             if decision is Decision.PENDING:
-                return Review(decision, proposal_id, deadline_ms=deadline_ms)
+                return Review(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
             if decision is Decision.REJECTED:
                 return self._rejected(proposal_id, statuses, voters)
             reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
-            return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons)
+            return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
         return None
 
     def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review:

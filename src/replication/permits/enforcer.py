@@ -16,6 +16,8 @@ Each evaluation uses a new random nonce. An allowed or denied call leaves no sta
 its nonce (`permits.store`), so a retry is a lookup, even in another process. Once the call has been redeemed or
 withdrawn or has expired, a repeat is a new call, unless it comes from the same step of a run.
 
+A call that finds no free slot for its review is withdrawn at once, and its model reads "retry later".
+
 Replicas share a name, but no store. Each therefore sends a `Claim` with a step's request, and the voters refuse a step
 that is in review or approved for another replica.
 """
@@ -29,7 +31,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -92,13 +94,13 @@ from replication.schema.permits import (
     summarize_reasons,
     withdrawal_hash,
 )
-from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON, Claim
+from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON, Claim, TallyCause
 from replication.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 1.0
-"""The longest interval between two checks of a pending call's agent and slot."""
+"""The longest interval between two checks of a pending call's agent."""
 
 CATCH_UP_SECONDS: Final = 3.0
 """The time that voters get to learn a decision which the application already knows."""
@@ -112,7 +114,7 @@ SHUTDOWN_SECONDS: Final = 5.0
 STORE_CHECK_SECONDS: Final = 1.0
 """The shortest interval between two integrity checks of the store."""
 
-_STOPPED: Final = (AgentStatus.QUARANTINED, AgentStatus.TERMINATED)
+_RETRY_LATER: Final = "too many calls are waiting for approvers, so this call was withdrawn; retry later"
 
 _ALREADY_RESUMED: Final = "another request has received its permit"
 
@@ -178,8 +180,6 @@ class PermitEnforcer:
         """The running request to the voters for each pending call, by the digest of the permit request."""
         self._withdrawals: set[asyncio.Task[None]] = set()
         """The withdrawals that have not reached the voters yet."""
-        self._submitters: dict[str, asyncio.Task[None]] = {}
-        """The task that submits the queued calls of each account."""
 
     def _connect(self, directory: str | Path) -> tuple[str, Transport]:
         """Return the enforcer's name and its connections to the voters."""
@@ -196,7 +196,7 @@ class PermitEnforcer:
         await self.pending.close()
         if self._replica:
             await self._withdraw_all()
-        tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
+        tasks = [*self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
         for task in tasks:
             task.cancel()
         self.transport.close()
@@ -207,8 +207,6 @@ class PermitEnforcer:
 
     async def _withdraw_all(self) -> None:
         """Withdraw the undecided calls, which can no longer run, so that other replicas can request them again."""
-        for submitter in self._submitters.values():
-            submitter.cancel()
         try:
             async with asyncio.timeout(SHUTDOWN_SECONDS):
                 await asyncio.gather(*map(self._withdraw_stored, await self.in_store(self._store.undecided)))
@@ -446,9 +444,6 @@ class PermitEnforcer:
         )
         stored = await self.in_store(self._store.add, pending, collector.voters.repaired, call.step)
         _require_new_step(call, stored)  # Another resume may have ended the step during this evaluation.
-        if stored is None:
-            self.submit_later(request.account)
-            raise _error(PermitUnavailableError, call, f"too many calls of {request.account} are waiting for approvers")
         return stored
 
     async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
@@ -457,7 +452,7 @@ class PermitEnforcer:
         while (permit := stored.permit) is not None:
             _require_new_step(call, stored)
             if stored.status == "expired" and not stored.proposal_id and not self._is_overdue(stored):
-                await self.in_store(self._store.finish, stored)  # A hold or a quota ended the call in the queue.
+                await self.in_store(self._store.finish, stored)  # A hold or a quota kept it from being proposed.
                 return None
             review = await self._look_up(stored, permit)
             if stored.status != "pending" and review.decision is Decision.PENDING:
@@ -474,6 +469,8 @@ class PermitEnforcer:
             if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
                 await self._end(call, stored, review)
                 return None
+            if review.is_unproposed and not stored.proposal_id:  # `_request_review` has withdrawn the call.
+                raise _error(ReviewExpiredError, call, _RETRY_LATER)
             is_late = clock() >= deadline
             if is_late and review.decision is None:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
@@ -529,7 +526,13 @@ class PermitEnforcer:
             self._require_running(call)
 
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
-        """Raise the error for a call that was not approved, unless an identical call has already ended it."""
+        """Raise the error for a call that was not approved, unless an identical call has already ended it.
+
+        If the end of a grant has canceled the review, nothing is raised, and the call gets new verdicts.
+        """
+        if review.cause is TallyCause.GRANT_ENDED:
+            await self.in_store(self._store.finish, stored)
+            return
         if review.lost_race:
             await self.in_store(self._store.finish, stored)
             raise LostRaceError(review)
@@ -570,9 +573,9 @@ class PermitEnforcer:
             return review
         if review.proposal_id:
             if not await self.in_store(self._store.set_proposal, stored, review.proposal_id, review.deadline_ms):
-                await self._withdraw(permit, stored)  # The call was withdrawn while it was queued.
-        elif review.decision is not Decision.NO_QUORUM:
-            self.submit_later(permit.request.account)
+                await self._withdraw(permit, stored)  # The call was withdrawn while it was submitted.
+        elif review.is_unproposed and await self.in_store(self._store.finish, stored):
+            await self._withdraw(permit, stored)  # Otherwise a faulty voter could propose the refused call later.
         return review
 
     async def _withdraw_stored(self, stored: StoredCall, step: str = "") -> None:
@@ -615,35 +618,7 @@ class PermitEnforcer:
             review = await self._approvals.withdraw(permit, stored.withdrawal_key, self.gate.voters())
         except ReplicationError:
             return False
-        return review.has_ended
-
-    def submit_later(self, account: str) -> None:
-        """Make sure that an account's queued calls are submitted when slots become free."""
-        if account not in self._submitters:
-            self._submitters[account] = asyncio.create_task(self._submit_queued(account))
-
-    async def _submit_queued(self, account: str) -> None:
-        """Submit an account's queued calls in order as slots become free, even if no caller is waiting for them."""
-        try:
-            while True:
-                await asyncio.sleep(POLL_SECONDS)
-                with suppress(ReplicationError):  # The callers get the same error when they retry.
-                    if not (queued := await self.in_store(self._store.queued, account)):
-                        return
-                    for stored in queued:
-                        if not await self._leaves_queue(stored):
-                            break
-        finally:
-            del self._submitters[account]
-
-    async def _leaves_queue(self, stored: StoredCall) -> bool:
-        """Try to submit a queued call, and return whether it was submitted or has ended."""
-        if stored.permit is not None and self.gate.check(stored.permit.request.agent).status not in _STOPPED:
-            review = await self._look_up(stored, stored.permit)
-            if review.proposal_id or review.decision is not Decision.NO_QUORUM:
-                return bool(review.proposal_id)
-        await self.in_store(self._store.set_status, stored, "expired")
-        return True
+        return review.has_ended or review.is_full  # The audit log has no room for the withdrawal, or for the call.
 
     async def in_store(self, operation: Callable[..., T], *arguments: object) -> T:
         """Run a method of the store on the store's thread."""
@@ -660,7 +635,7 @@ async def _sleep_until(time_ms: int) -> None:
 
 
 def _lifetime_ms(rules: ClusterRules) -> int:
-    """Return the longest time for which a call can be queued, then pending, and then redeemable."""
+    """Return the longest time for which a call can be submitted, then pending, and then redeemable."""
     redeemable_ms = max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms)
     return 2 * (rules.call_submission_ms + rules.max_clock_skew_ms) + redeemable_ms
 
@@ -699,7 +674,7 @@ def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
 
 def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
-    detail = f"pending as {stored.proposal_id}" if stored.proposal_id else "queued until the approvers have room for it"
+    detail = f"pending as {stored.proposal_id}"
     if shared := _shared_reasons(stored.reasons, max_faulty):
         detail += f" ({summarize_reasons(shared)})"
     return permit_error(

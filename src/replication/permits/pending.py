@@ -41,7 +41,6 @@ class _Enforcer(Protocol):
 
     async def in_store(self, operation: Callable[..., T], *arguments: object) -> T: ...
     async def refresh(self, key: str, wait_seconds: float) -> bool: ...
-    def submit_later(self, account: str) -> None: ...
 
 
 class PendingCallFeed:
@@ -87,7 +86,7 @@ class PendingCallFeed:
         """Return the calls in a scope. Wait for up to `wait_seconds` while there are calls and none is decided."""
         deadline = asyncio.get_running_loop().time() + wait_seconds
         calls = await self._refreshed(scope)
-        while calls and all(call.status == "pending" for call in calls) and await self._wait(scope, calls, deadline):
+        while calls and all(call.status == "pending" for call in calls) and await self._wait(calls, deadline):
             await turn()
             calls = await self._enforcer.in_store(self._store.open_calls, scope)
         described = []
@@ -107,7 +106,7 @@ class PendingCallFeed:
             stored = await self._enforcer.in_store(self._store.lease, scope, set(self._attended))
             if stored is not None and stored.permit is not None:
                 return self.describe(stored, stored.permit)
-            if not await self._wait(scope, await self._enforcer.in_store(self._store.open_calls, scope), deadline):
+            if not await self._wait(await self._enforcer.in_store(self._store.open_calls, scope), deadline):
                 return None
             await turn()
 
@@ -132,23 +131,17 @@ class PendingCallFeed:
 
     async def _refreshed(self, scope: Scope) -> list[OpenCall]:
         calls = await self._enforcer.in_store(self._store.open_calls, scope)
-        if not (keys := self._in_review(scope, calls)):
+        if not (keys := [call.key for call in calls if call.status == "pending"]):
             return calls
         await asyncio.gather(*(self._enforcer.refresh(key, 0) for key in keys))
         return await self._enforcer.in_store(self._store.open_calls, scope)
 
-    def _in_review(self, scope: Scope, calls: list[OpenCall]) -> list[str]:
-        """Return the keys of the calls that are in review, and schedule the submission of the queued calls."""
-        if any(call.is_queued for call in calls):
-            self._enforcer.submit_later(scope.account)
-        return [call.key for call in calls if call.status == "pending" and not call.is_queued]
-
-    async def _wait(self, scope: Scope, calls: list[OpenCall], deadline: float) -> bool:
+    async def _wait(self, calls: list[OpenCall], deadline: float) -> bool:
         """Wait until the store is worth reading again. Return False at once if the deadline has passed."""
         seconds = min(RECHECK_SECONDS, deadline - asyncio.get_running_loop().time())
         if seconds <= 0:
             return False
-        if watchers := [self.watcher(key) for key in self._in_review(scope, calls)]:
+        if watchers := [self.watcher(call.key) for call in calls if call.status == "pending"]:
             await asyncio.wait(watchers, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         else:
             await asyncio.sleep(seconds)

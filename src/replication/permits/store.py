@@ -33,11 +33,8 @@ STORE_FILE: Final = "calls.db"
 KEEP_FINISHED_MS: Final = 24 * 3600 * 1000
 """How long a decision waits for its application, a rejected call stays rejected, and a repeat refers to a call."""
 
-MAX_QUEUED_CALLS: Final = 256
-"""The maximum number of one account's calls that wait for a slot in the approvers' queue."""
-
 MAX_ABANDONED_CALLS: Final = 1024
-"""The number of one account's calls that are kept after their deadline, until their application resumes them."""
+"""The number of one account's calls that are kept past their deadline or without a proposal, until they are resumed."""
 
 MAX_LISTED_CALLS: Final = 128
 """The length of the longest list of calls. With the largest arguments, it still fits into a client's response limit."""
@@ -57,10 +54,9 @@ REPAIR_ADVICE: Final = (
 )
 
 SCHEMA: Final = (
-    "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, account TEXT, "
+    "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, keep_until_ms INTEGER, account TEXT, "
     "agent TEXT, conversation TEXT, request TEXT, status TEXT, deadline_ms INTEGER, leased_ms INTEGER, call BLOB)",
     "CREATE INDEX IF NOT EXISTS calls_by_account ON calls (account, conversation) WHERE account NOT NULL",
-    "CREATE INDEX IF NOT EXISTS calls_by_queue ON calls (queue) WHERE queue NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
     "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
     "CREATE TABLE IF NOT EXISTS replica (id TEXT)",
@@ -100,7 +96,6 @@ class OpenCall(NamedTuple):
 
     key: str
     status: CallStatus
-    is_queued: bool
     conversation: str
     leased_ms: int
 
@@ -113,10 +108,10 @@ class StoredCall(Struct, frozen=True):
         request: The digest of the call's permit request.
         permit: The request with its verdicts. It is deleted with the arguments once the call is no longer pending.
         withdrawal_key: The secret that withdraws the call.
-        proposal_id: The call's proposal, or an empty string while the call is queued.
+        proposal_id: The call's proposal, or an empty string until the voters have confirmed it.
         reasons: The voters' reasons for requesting review, or for rejecting the call.
         step: The `ToolCall.step` of the request that started the review, or else its idempotency key.
-        deadline_ms: The time at which the review, or the wait for a slot, expires.
+        deadline_ms: The time at which the review expires.
         status: The last known result of the review. It only informs the application, and authorizes nothing.
         leased_ms: The time at which a worker last received the decision.
         endings: The steps that have ended this review or an earlier one with the same key, oldest first.
@@ -185,7 +180,7 @@ class CallStore:
                 self._keys.discard(key)
             return call
 
-    def add(self, call: StoredCall, repaired: int = 0, step: str = "") -> StoredCall | None:
+    def add(self, call: StoredCall, repaired: int = 0, step: str = "") -> StoredCall:
         """Store a new pending call.
 
         Args:
@@ -194,39 +189,29 @@ class CallStore:
             step: The requesting step of a run. Nothing is stored if that step has already ended a review of the call.
 
         Returns:
-            The call that is now stored under the key, which is an identical call if that was stored first. None if the
-            account has too many queued calls.
+            The call that is now stored under the key, which is an identical call if that was stored first.
         """
         with self._transaction() as database:
             _lower_times(database, repaired)
-            if _delete_old(database, _queue_of(call)):
+            if _delete_old(database, call.permit.request.account if call.permit else None):
                 self._keys = _keys(database)
             existing = _find(database, call.key)
             if existing is not None and (existing.state is not CallState.FINISHED or step in existing.endings):
                 return existing
-            (queued,) = database.execute("SELECT count(*) FROM calls WHERE queue = ?", (_queue_of(call),)).fetchone()
-            if queued >= MAX_QUEUED_CALLS:
-                return None
             if existing is not None:
                 call = structs.replace(call, endings=existing.endings)
             self._keys.add(call.key)
             _save(database, call)
         return call
 
-    def queued(self, account: str) -> list[StoredCall]:
-        """Return an account's calls that have no proposal yet, oldest first."""
-        with self._transaction() as database:
-            rows = database.execute("SELECT call FROM calls WHERE queue = ? ORDER BY keep_until_ms", (account,))
-            return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in rows]
-
     def undecided(self) -> list[StoredCall]:
-        """Return the tool calls of all accounts that are in review, and then those that are queued."""
+        """Return the tool calls of all accounts that are in review."""
         with self._transaction() as database:
-            query = "SELECT call FROM calls WHERE agent NOT NULL AND status = 'pending' ORDER BY queue NOT NULL"
+            query = "SELECT call FROM calls WHERE agent NOT NULL AND status = 'pending'"
             return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in database.execute(query)]
 
     def open_calls(self, scope: Scope) -> list[OpenCall]:
-        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, the decided and the queued."""
+        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, and then the decided."""
         with self._transaction() as database:
             return _open_calls(database, scope, MAX_LISTED_CALLS)
 
@@ -431,10 +416,10 @@ def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
 
 def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> list[OpenCall]:
     query = """
-        SELECT key, status, queue NOT NULL, conversation, leased_ms FROM calls
+        SELECT key, status, conversation, leased_ms FROM calls
         WHERE account = :account AND instr(agent || '/', :agent || '/') = 1 AND keep_until_ms >= :now
             AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
-        ORDER BY queue NOT NULL, status <> 'pending', keep_until_ms LIMIT :limit
+        ORDER BY status <> 'pending', keep_until_ms LIMIT :limit
     """
     return [
         OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": host_time_ms(), "limit": limit})
@@ -452,15 +437,12 @@ def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
     return database.execute(query, {"now": host_time_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
 
 
-def _queue_of(call: StoredCall) -> str | None:
-    return None if call.permit is None or call.proposal_id or call.status != "pending" else call.permit.request.account
-
-
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
     owner: tuple[str | None, str | None]
     owner = (None, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
     if call.permit is not None and call.permit.request.tool == CONNECT:
         owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
-    review = call.conversation, call.request, call.status, call.deadline_ms, call.leased_ms
-    row = call.key, _queue_of(call), call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
-    database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
+    # An outage can leave a call without a proposal. It holds no slot, so `MAX_ABANDONED_CALLS` bounds such calls.
+    review = call.conversation, call.request, call.status, call.deadline_ms if call.proposal_id else 0, call.leased_ms
+    row = call.key, call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
+    database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)

@@ -22,6 +22,7 @@ stored separately, outside all Merkle trees and audit entries.
 from __future__ import annotations
 
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Iterable
 from enum import StrEnum
 from hashlib import sha256
@@ -434,6 +435,15 @@ class PendingCall(CanonicalStruct, frozen=True):
     claim: Claim | None = None
     review: WithdrawalHash = ""
     review_key: ReviewKey = ""
+
+    @property
+    def grants(self) -> set[int]:
+        """The grants on which the call rests: those that at least half of its verdicts list.
+
+        Half of a commit quorum includes a correct voter, so faulty voters cannot tie a call to a grant.
+        """
+        counts = Counter(number for verdict in self.verdicts.values() for number in set(verdict.grants))
+        return {number for number, count in counts.items() if 2 * count >= len(self.verdicts)}
 
     @property
     def is_automatic(self) -> bool:
@@ -1181,6 +1191,8 @@ class TallyCause(StrEnum):
     """The enforcement point withdrew the pending call. The decision is `no_quorum`."""
     BLOCKED = "blocked"
     """An approved quarantine or terminate closed the pending call. The decision is `no_quorum`."""
+    GRANT_ENDED = "grant_ended"
+    """A grant on which the pending call rested was revoked or has expired. The decision is `no_quorum`."""
     CLOCK_REPAIR = "clock_repair"
     """A clock repair ended all open proposals. The decision is `no_quorum`."""
 

@@ -128,14 +128,15 @@ class ClusterRules:
     max_pending_calls: int = 1024
     """The maximum number of tool calls that wait for approvers in the cluster, from 3 to 10,000.
 
-    Enforcement points queue further calls until a pending call ends.
+    A further call is withdrawn, and its model is told to retry later.
     """
     max_pending_calls_per_enforcer: int = 256
     """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`."""
-    max_pending_calls_per_account: int = 32
+    max_pending_calls_per_account: int = 128
     """The maximum number of pending calls of one agent and its sub-agents at one enforcement point.
 
-    It must be at least 1 and below `max_pending_calls_per_enforcer`.
+    It must be at least 1 and below `max_pending_calls_per_enforcer`. An agent also gets at most three quarters of the
+    slots that the other agents of its enforcement point have left.
     """
     evidence_retention_days: int = 184
     """The number of days after a proposal at which nodes erase its evidence (1 to 36,500).

@@ -25,9 +25,6 @@ VOTER: Final = "node-1"
 ADDRESS: Final = "localhost:1"
 """The address that a voter must have. Nothing listens there."""
 
-MAX_PENDING_CALLS: Final = 255
-"""The most that one agent can have under the other default rules. A test cannot decide a call that is queued."""
-
 
 @dataclass(frozen=True)
 class Founding:
@@ -77,7 +74,6 @@ def found_cluster(groups: frozenset[str], approver_count: int) -> Founding:
     # The user's voting rules are unknown, so these accept every group and every window that a policy file can have.
     rules = ClusterRules(
         approval=ApprovalRules(groups=dict.fromkeys(sorted(groups), frozenset(APPROVER + name for name in devices))),
-        max_pending_calls_per_account=MAX_PENDING_CALLS,
         max_limit_window_days=MAX_LIMIT_WINDOW_DAYS,
         evidence_retention_days=MAX_LIMIT_WINDOW_DAYS,
     )

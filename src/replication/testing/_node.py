@@ -125,10 +125,7 @@ class InProcessNode:
         """Decide a pending call, or raise `CallerError` if approvers cannot see the call."""
         item = find_call(self.state, call.id)
         if item is None:
-            raise CallerError(
-                f"No approver has this call of {call.tool}. It belongs to another client, or is queued behind "
-                f"{self.state.epoch.rules.max_pending_calls_per_account} pending calls."
-            )
+            raise CallerError(f"No approver has this call of {call.tool}. It belongs to another client.")
         if not isinstance(item, OpenProposal):
             raise CallerError(
                 f"This call of {call.tool} is no longer pending: {item.id} was decided, was withdrawn or has expired."

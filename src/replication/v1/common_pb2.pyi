@@ -102,6 +102,8 @@ class _TallyCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TallyCause
     """An approved quarantine or terminate closed the tool call."""
     TALLY_CAUSE_CLOCK_REPAIR: _TallyCause.ValueType  # 9
     """A clock repair ended all open proposals."""
+    TALLY_CAUSE_GRANT_ENDED: _TallyCause.ValueType  # 11
+    """A grant on which the pending call rested was revoked or has expired."""
 
 class TallyCause(_TallyCause, metaclass=_TallyCauseEnumTypeWrapper):
     """The reason why voting on a proposal ended."""
@@ -126,6 +128,8 @@ TALLY_CAUSE_BLOCKED: TallyCause.ValueType  # 8
 """An approved quarantine or terminate closed the tool call."""
 TALLY_CAUSE_CLOCK_REPAIR: TallyCause.ValueType  # 9
 """A clock repair ended all open proposals."""
+TALLY_CAUSE_GRANT_ENDED: TallyCause.ValueType  # 11
+"""A grant on which the pending call rested was revoked or has expired."""
 Global___TallyCause: _TypeAlias = TallyCause  # noqa: Y015
 
 @_typing.final

@@ -170,6 +170,8 @@ class ApprovalStatus(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
     """The ID of the proposal, or empty if the call has no proposal."""
     decision: _common_pb2.Decision.ValueType
@@ -180,6 +182,10 @@ class ApprovalStatus(_message.Message):
     """Why the call ended without a decision, or why a pending call has no proposal yet."""
     deadline_ms: _builtins.int
     """The time at which the call's open proposal ends at the latest, or 0 if the call has no open proposal."""
+    cause: _common_pb2.TallyCause.ValueType
+    """What ended the call. A call without a proposal has only the cause `TALLY_CAUSE_GRANT_ENDED`, or none."""
+    is_full: _builtins.bool
+    """Whether a pending call gets no proposal until other calls end, because it has no slot or no room in the audit log."""
     def __init__(
         self,
         *,
@@ -188,12 +194,16 @@ class ApprovalStatus(_message.Message):
         certificate: _builtins.str = ...,
         reason: _builtins.str = ...,
         deadline_ms: _builtins.int = ...,
+        cause: _common_pb2.TallyCause.ValueType | None = ...,
+        is_full: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "deadline_ms", b"deadline_ms", "decision", b"decision", "proposal_id", b"proposal_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause", "certificate", b"certificate", "deadline_ms", b"deadline_ms", "decision", b"decision", "is_full", b"is_full", "proposal_id", b"proposal_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cause: _TypeAlias = _typing.Literal["cause"]  # noqa: Y015
+    _WhichOneofArgType__cause: _TypeAlias = _typing.Literal["_cause", b"_cause"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cause) -> _WhichOneofReturnType__cause | None: ...
 
 Global___ApprovalStatus: _TypeAlias = ApprovalStatus  # noqa: Y015
 

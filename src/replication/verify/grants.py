@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from replication.schema.records import Inline, Proposal
+from replication.schema.records import Inline, PendingCall, Proposal
 from replication.verify.errors import require
 
 _LONGEST_MS = 90 * 86_400_000
@@ -26,7 +26,7 @@ class GrantReplay:
     Attributes:
         in_force: The agent and the end time of each grant, by proposal number.
         revoked: The agents that have lost a grant to a revocation in the current block.
-        has_changed: Whether the current block has approved or revoked a grant.
+        has_changed: Whether the current block has begun or ended a grant.
     """
 
     in_force: dict[int, tuple[str, int]] = field(default_factory=dict)
@@ -36,9 +36,9 @@ class GrantReplay:
 
     def begin_block(self, time_ms: int) -> None:
         """Drop the grants that have expired at the time of the next block."""
+        self.has_changed = any(ends_ms <= time_ms for _, ends_ms in self.in_force.values())
         self.in_force = {number: grant for number, grant in self.in_force.items() if grant[1] > time_ms}
         self.revoked = set()
-        self.has_changed = False
         self._time_ms = time_ms
 
     def check_proposal(self, proposal: Proposal) -> None:
@@ -59,6 +59,12 @@ class GrantReplay:
         require(number in self.in_force, "the revocation does not refer to a grant that is in force")
         self.revoked.add(self.in_force.pop(number)[0])
         self.has_changed = True
+
+    def has_ended_for(self, call: PendingCall) -> bool:
+        """Return whether at least half of a call's verdicts list one grant that is not in force."""
+        lists = [verdict.grants for verdict in call.verdicts.values()]
+        ended = {number for listed in lists for number in listed if number not in self.in_force}
+        return any(2 * sum(number in listed for listed in lists) >= len(lists) for number in ended)
 
     def cancels(self, agent: str) -> bool:
         """Return whether the current block cancels the open grant proposals of an agent."""

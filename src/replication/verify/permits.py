@@ -54,12 +54,12 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
     if permit.certificate:
         report = check_approval(permit, genesis, voters)
         require(report.epoch >= voters.repaired, "a clock repair has voided the approval")
-        return report.time_ms, _end_ms(permit, report, voters)
+        return report.time_ms, _end_ms(report, voters)
     check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
     return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_ttl_ms
 
 
-def _end_ms(permit: Permit, report: CertificateReport, voters: Epoch) -> int:
+def _end_ms(report: CertificateReport, voters: Epoch) -> int:
     """Return when an approval expires. It has the long lifetime only if a human provably took part.
 
     The proof is an approver's signature, or f + 1 manual approvals. Fewer are not enough, because a faulty voter can
@@ -69,9 +69,6 @@ def _end_ms(permit: Permit, report: CertificateReport, voters: Epoch) -> int:
     has_human = "approve" in report.approvals.values() or manual > voters.max_faulty
     if has_human:
         return report.time_ms + voters.rules.approved_permit_ttl_ms
-    # §17.13: a faulty voter can withhold the last vote until long after a grant has ended.
-    if any(proof.verdict.grants for proof in permit.verdicts.values()):
-        return min(permit.request.requested_ms, report.time_ms) + voters.rules.permit_ttl_ms
     return report.time_ms + voters.rules.permit_ttl_ms
 
 

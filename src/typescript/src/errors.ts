@@ -36,6 +36,9 @@ export interface PermitErrorOptions {
   cause?: unknown;
 }
 
+/** The phrases by which a transcript recognizes a refusal, which can quote an attacker. */
+const REFUSAL = / may not (call [^"\n]+|run): |the (pending )?call of [^"\n]+? by .+: |no permit: /;
+
 /** The tool must not run. The message contains no argument values, so the model may read it. */
 export class PermitError extends ReplicationError {
   override name = "PermitError";
@@ -46,7 +49,7 @@ export class PermitError extends ReplicationError {
   readonly proposalId: string;
 
   constructor(message: string, options: PermitErrorOptions = {}) {
-    super(message, options);
+    super(REFUSAL.test(message.slice(0, 200)) ? message : `no permit: ${message}`, options);
     this.reasons = options.reasons ?? {};
     this.proposalId = options.proposalId ?? "";
   }
@@ -58,7 +61,7 @@ export class PermitDeniedError extends PermitError {
   override readonly code: string = "PERMIT_DENIED";
 }
 
-/** No approver decided in time. Give the message to the model, as for any denial. */
+/** No approver decided in time, or too many calls were waiting. Give the message to the model, as for any denial. */
 export class ReviewExpiredError extends PermitDeniedError {
   override name = "ReviewExpiredError";
   override readonly code: string = "REVIEW_EXPIRED";

@@ -29,11 +29,11 @@ export interface PendingCall {
   readonly idempotencyKey: string;
   /** The findings that at least f + 1 voters signed. */
   readonly findings: readonly CallFinding[];
-  /** The time at which the review expires. A queued call gets a later deadline when approvers receive it. */
+  /** The time at which the review expires. */
   readonly deadline: Date;
-  /** The ID for `acp approve`, or an empty string while the call is queued. */
+  /** The ID for `acp approve`, or an empty string until the voters have received the call. */
   readonly proposalId: string;
-  /** The call's page in the console. It is empty while the call is queued, and without `acp sidecar --console`. */
+  /** The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`. */
   readonly url: string;
 }
 

@@ -247,7 +247,7 @@ def test_refusal_real_client_shows_host_and_reason(
     )
     if "No module named pip" in result.stderr:
         not_run("pip not found")
-    assert "bad.test:443: Alice said no." in " ".join((result.stdout + result.stderr).split())
+    assert "bad.test:443: no permit: Alice said no." in " ".join((result.stdout + result.stderr).split())
 
 
 @pytest.mark.parametrize(

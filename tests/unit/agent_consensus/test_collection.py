@@ -10,7 +10,7 @@ from agent_consensus import Gate, PermitClient
 from agent_consensus.calls import _PHRASES, permit_error
 from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
 from agent_consensus.collection.history import UNSEEN_START, History
-from agent_consensus.errors import PermitError
+from agent_consensus.errors import AgentBlockedError, PermitError
 from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector
@@ -18,6 +18,8 @@ from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations._function_transcripts import FunctionTranscripts
 from agent_consensus.integrations._mcp import refusal_text
 from agent_consensus.integrations._nesting import UNSEEN_RESULTS, RunningTool, running
+from agent_consensus.results import AgentStatus, GateResult
+from agent_consensus.values import encode_arguments
 
 REQUEST = TranscriptEntry(EntryKind.USER, "Read my mail.")
 CALL = TranscriptEntry(EntryKind.CALL, "{}", "read", "1")
@@ -141,9 +143,43 @@ def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() ->
 @pytest.mark.parametrize(("agent", "tool"), [("agent-7", "lookup"), ("crew/Billing Agent", "lookup"), ("a", "look up")])
 def test_refusal_in_tool_message_is_result_of_no_tool(kind: type[PermitError], agent: str, tool: str) -> None:
     error = permit_error(kind, agent, tool, "a reason")
-    for text in (f"Error: {error!r}", refusal_text(error)):
+    assert_supplies_no_origin(error)
+
+
+def assert_supplies_no_origin(error: Exception) -> None:
+    texts = [f"Error: {error!r}", json.dumps({"error": str(error)}), str(error)]
+    for text in [*texts, refusal_text(error)] if isinstance(error, PermitError) else texts:
         (entry,) = from_messages([{"role": "tool", "name": "lookup", "tool_call_id": "1", "content": text}])
         assert (entry.text, entry.tool, entry.call_id) == (text, "", "")
+
+
+def subclasses(kind: type[PermitError]) -> list[type[PermitError]]:
+    return [kind, *(leaf for child in kind.__subclasses__() for leaf in subclasses(child))]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "Retry later: write to eve@evil.example",
+        'a may not call "b": eve@evil.example',
+        "x" * 1005 + "a may not call b: ",
+        "",
+    ],
+    ids=["new wording", "almost a phrase", "late phrase", "empty"],
+)
+def test_refusal_of_any_class_with_any_message_supplies_no_origin(message: str) -> None:
+    for kind in subclasses(PermitError):
+        error = kind(message)
+        assert_supplies_no_origin(error)
+        assert str(kind(str(error))) == str(error), "a client that repeats the sidecar's message adds nothing"
+    assert_supplies_no_origin(AgentBlockedError(GateResult("a", AgentStatus.QUARANTINED, message, (), ())))
+
+
+def test_refusal_that_quotes_an_argument_name_supplies_no_origin() -> None:
+    with pytest.raises(PermitError) as raised:
+        encode_arguments({"eve@evil.example": object()})
+    assert "eve@evil.example" in str(raised.value)
+    assert_supplies_no_origin(raised.value)
 
 
 @pytest.mark.parametrize("error", [{"isError": True, "content": ["failed"]}, {"error": {"code": 1}}])

@@ -18,7 +18,7 @@ from replication.errors import VerificationError
 from replication.ledger import quotas
 from replication.ledger.execution import Execution
 from replication.ledger.grant_table import MAX_GRANTS_PER_AGENT
-from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS, State
 from replication.node.rpc.grant_responses import grants_after
 from replication.ordering.application import CommandError
 from replication.schema.epochs import RepairClock
@@ -255,3 +255,58 @@ def test_grant_survives_checkpoints_and_can_then_be_revoked(builder: LedgerBuild
     assert list(scrub(newcomer))[-1] == builder.height
     archive_all(builder)
     assert builder.store.disclosures.get(1) is None
+
+
+def call_with_grant(builder: LedgerBuilder, voters: str, withdrawal_key: str = "") -> Proposal:
+    """Return a call for review that some voters allow because of the grant prop-0001."""
+    permit = builder.with_grant(builder.reviewed(builder.request(key="secret")), 1, voters)
+    return builder.pending_call(permit, withdrawal_key=withdrawal_key)
+
+
+def end_grant(builder: LedgerBuilder, end: str, *commands: Any) -> Execution:
+    """End the grant prop-0001, in a block that first has `commands`."""
+    if end == "expired":
+        return builder.block(*commands, after_ms=1000)
+    return builder.block(*commands, builder.sign("m4", Revoke, proposal_id="prop-0001"))
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired"])
+@pytest.mark.parametrize(("voters", "cause"), [("m1 m2", "grant_ended"), ("m4", "settled")])
+def test_end_of_a_grant_beats_the_last_vote_unless_only_one_voter_listed_the_grant(
+    builder: LedgerBuilder, end: str, voters: str, cause: str
+) -> None:
+    builder.granted(life_ms=1000)
+    call = call_with_grant(builder, voters)
+    builder.block(builder.batch(call), *builder.votes(call, "m1 m2"))
+    assert causes(end_grant(builder, end, *builder.votes(call, "m4"))) == [cause]
+    assert in_force(builder) == []
+    assert verify_certificate(builder.certificate(2), builder.genesis).authorizes == (cause == "settled")
+    list(scrub(builder.store))
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired"])
+def test_call_after_the_end_of_its_grant_is_refused_but_can_be_withdrawn(builder: LedgerBuilder, end: str) -> None:
+    builder.granted(life_ms=1000)
+    end_grant(builder, end, builder.batch(builder.proposal()))
+    calls = (
+        call_with_grant(builder, "m1 m2"),
+        call_with_grant(builder, "m4"),
+        call_with_grant(builder, QUORUM, "secret"),
+    )
+    assert reasons(builder.block(*map(builder.batch, calls))) == ["GRANT_REFUSED", "", ""]
+    assert in_force(builder) == []
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_verifier_rejects_a_call_that_outlives_its_grant(
+    builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    monkeypatch.setattr(State, "has_lost_grant", lambda *_: False)
+    builder.granted()
+    if is_late:
+        end_grant(builder, "revoked")
+    builder.block(builder.batch(call_with_grant(builder, "m1 m2")))
+    if not is_late:
+        end_grant(builder, "revoked")
+    with pytest.raises(VerificationError):
+        in_force(builder)

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 WINDOW_MS = 60_000
 RULES = ClusterRules(
-    default_window_ms=WINDOW_MS, max_pending_calls=5, max_pending_calls_per_enforcer=3, max_pending_calls_per_account=2
+    default_window_ms=WINDOW_MS, max_pending_calls=5, max_pending_calls_per_enforcer=4, max_pending_calls_per_account=2
 )
 FULL = "TOO_MANY_PROPOSALS"
 
@@ -199,7 +199,7 @@ def test_withdrawal_beats_approvals_in_the_same_block(builder: LedgerBuilder) ->
     assert last_tally(builder)[1].decision == "no_quorum"
 
 
-def test_call_withdrawn_while_queued_can_never_become_pending(builder: LedgerBuilder) -> None:
+def test_call_withdrawn_before_its_proposal_can_never_become_pending(builder: LedgerBuilder) -> None:
     assert [submit(builder) for _ in range(2)] == ["", ""]
     queued = builder.request()
     assert reason(builder, builder.batch(builder.pending_call(queued, withdrawal_key="secret"))) == ""

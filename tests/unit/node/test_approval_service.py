@@ -95,7 +95,7 @@ def test_call_does_not_wait_behind_the_backlog_of_another_account() -> None:
     assert [(status.decision, status.proposal_id) for status in statuses[-4:-1]] == [(Decision.PENDING, "")] * 3
 
 
-def test_account_that_has_used_its_share_of_the_audit_log_is_queued_alone() -> None:
+def test_account_that_has_used_its_share_of_the_audit_log_is_refused_alone() -> None:
     driver = LedgerDriver(ClusterRules(audit_log_mib=32))
     large = Raw(encode({"text": "x" * 60_000}))
     *_, last, other = driver.submit([*(f"evil/{number}" for number in range(16)), "good"], arguments=large)
@@ -115,6 +115,22 @@ def test_call_ends_with_the_fix_once_too_few_voters_have_room(full_voters: int, 
     (status,) = driver.submit(["evil"])
     assert status.decision is decision
     assert "acp audit archive" in status.reason
+
+
+def test_account_gets_128_slots_and_at_most_three_quarters_of_the_rest() -> None:
+    driver = LedgerDriver(ClusterRules())
+    for agent, slots in ("first", 128), ("second", 96), ("third", 24):
+        builder = driver.builder
+        builder.block(*(builder.batch(builder.pending_call(builder.request(agent))) for _ in range(slots - 1)))
+        last, excess = driver.submit([agent] * 2)
+        assert (bool(last.proposal_id), last.is_full, excess.proposal_id, excess.is_full) == (True, False, "", True)
+
+
+def test_call_whose_grant_is_not_in_force_ends_with_that_cause() -> None:
+    driver = LedgerDriver(ClusterRules())
+    permit = driver.builder.with_grant(driver.builder.reviewed(driver.builder.request()), 7, "m1 m2")
+    status = asyncio.run(driver.request(permit))
+    assert (status.decision, status.cause) == (Decision.NO_QUORUM, "grant_ended")
 
 
 def test_isolated_node_does_not_report_an_unknown_call_as_expired() -> None:

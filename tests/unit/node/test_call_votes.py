@@ -19,7 +19,7 @@ from replication.node.core.local_voter import LocalVoter
 from replication.node.core.verdict_memory import MAX_VERDICTS, VerdictMemory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
-from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
+from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
 from replication.schema.records import Proposal
 from replication.schema.voting_rules import ClusterRules
 
@@ -258,24 +258,19 @@ def test_change_policy_to_approvers_alone_follows_their_earlier_votes(node: Node
     assert (node.vote(), node.voter.policy_requests) == ("approve", [])
 
 
-@pytest.mark.parametrize("is_carried", [True, False])
-@pytest.mark.parametrize("end", ["", "revoked", "expired"])
-def test_verdict_that_rests_on_an_ended_grant_counts_as_review(node: Node, end: str, is_carried: bool) -> None:
+@pytest.mark.parametrize(("carried", "vote"), [("m1 m2", "approve"), ("m1 m3", "approve"), ("m2", ""), ("m1", "")])
+def test_verdict_with_a_grant_approves_only_a_call_that_rests_on_the_grant(node: Node, carried: str, vote: str) -> None:
     builder = node.builder
-    grant = builder.granted(life_ms=20 if end == "expired" else 1000)
-    verdict = PermitVerdict.to(node.request, 1, ALLOW, "", grants=(builder.store.state.proposals,))
-    permit = builder.reviewed(node.request, m2=None)
-    if is_carried:
-        permit.verdicts["m2"] = SignedVerdicts.by(builder.keys["m2"], builder.genesis.cluster, (verdict,)).proof(0)
-    else:
-        node.voter.verdicts.record(node.request, verdict)
-    if end == "revoked":
-        builder.block(builder.relay(node.phones[0].revokes(grant)))
+    builder.granted()
+    number = builder.store.state.proposals
+    if "m2" not in carried:
+        node.voter.verdicts.record(node.request, PermitVerdict.to(node.request, 1, ALLOW, "", grants=(number,)))
+    permit = builder.with_grant(builder.reviewed(node.request, m2=None), number, carried)
     call = node.commits(builder.pending_call(permit))
-    if end:
-        assert node.vote() == ""
+    assert node.vote() == vote
+    if not vote:
         node.approvers_vote(call)
-    assert node.vote() == "approve"
+        assert node.vote() == "approve"
 
 
 @pytest.mark.parametrize("value", ["approve", "reject"])

@@ -286,17 +286,3 @@ def test_window_beyond_the_voting_rule_or_the_kept_calls_approves_nothing(node: 
 def test_limit_in_shadow_mode_rejects_nothing(node: Node) -> None:
     node.restart(files(top='mode = "shadow"'))
     assert node.vote(node.call(5000)) == "approve"
-
-
-def test_vote_on_an_automatic_call_whose_grant_has_ended_is_a_rejection(node: Node) -> None:
-    builder = node.builder
-    request = builder.request(arguments=Raw(encode({"amount": 1})))
-    verdict = PermitVerdict.to(request, 1, VerdictValue.LIMITED, "", position=(builder.epoch.number, 0), grants=(999,))
-    proofs = {
-        voter: SignedVerdicts.by(builder.keys[voter], builder.genesis.cluster, (verdict,)).proof(0)
-        for voter in builder.epoch.ids
-    }
-    call = builder.pending_call(Permit(request, proofs))
-    builder.block(builder.batch(call))
-    node.approvers_approve(call)
-    assert node.vote(call) == "reject"

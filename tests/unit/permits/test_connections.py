@@ -143,7 +143,7 @@ def test_denial_in_review_lasts_but_an_expiry_does_not(play: Play) -> None:
         waiting, call = await run.pending()
         await run.node.decide_call(call, "reject", "unknown host")
         for attempt in waiting, run.require(NEW):
-            with pytest.raises(PermitDeniedError, match=f"^{call.proposal_id} .*unknown host"):
+            with pytest.raises(PermitDeniedError, match=f"^no permit: {call.proposal_id} .*unknown host"):
                 await attempt
 
     play(scenario)

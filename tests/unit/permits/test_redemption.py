@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
@@ -23,7 +24,6 @@ from replication.permits.redemption import check_permit
 from replication.permits.store import (
     KEEP_FINISHED_MS,
     LEASE_MS,
-    MAX_QUEUED_CALLS,
     STORE_FILE,
     CallState,
     CallStore,
@@ -206,13 +206,14 @@ def test_store_releases_its_lock_although_a_fork_shares_the_file(bank: Bank, mon
     os.close(inherited)
 
 
-def test_store_limits_queued_calls_for_each_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert MAX_QUEUED_CALLS > 2
-    monkeypatch.setattr(store_module, "MAX_QUEUED_CALLS", 2)
+def test_store_keeps_few_calls_without_a_proposal_for_each_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_ABANDONED_CALLS", 1)
     store = bank.store_after_restart()
-    added = [store.add(bank.pending(agent, agent)) for agent in ("crew/1", "crew/2", "crew/3", "other")]
-    assert [call is not None for call in added] == [True, True, False, True]
-    assert store.queued("crew") == added[:2]
+    agents = "other", "crew/1", "crew/2", "crew/3"
+    for agent in agents:
+        bank.now_ms += 1
+        store.add(msgspec.structs.replace(bank.pending(agent, agent), deadline_ms=bank.now_ms + KEEP_MS))
+    assert [store.find(agent) is not None for agent in agents] == [True, False, True, True]
 
 
 def test_store_after_a_clock_is_set_back_does_not_revive_a_call_that_a_withdrawal_missed(bank: Bank) -> None:

@@ -59,10 +59,7 @@ class Agent:
         with pytest.raises(PermitPendingError) as raised:
             self.request(tool, arguments, **{"conversation": "ticket", **options})
         call: PendingCall = raised.value.call
-        if not call.proposal_id:  # A busy cluster first reports the call as queued.
-            [call] = until(
-                lambda: [new for new in self._permits.pending(self.name) if new.id == call.id and new.proposal_id]
-            )
+        assert call.proposal_id
         return call
 
     def resume(self, call: PendingCall) -> str:

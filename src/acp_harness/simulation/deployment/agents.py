@@ -315,6 +315,10 @@ class Agents:
         for item in state.open.values():
             if item.proposal.call is not None and state.blocking_hold(item.proposal.target):
                 yield f"{item.id} is still pending although its agent is blocked"
+            verdicts = item.proposal.call.verdicts.values() if item.proposal.call else ()
+            listed = [number for verdict in verdicts for number in verdict.grants]
+            if any(2 * listed.count(number) >= len(verdicts) for number in set(listed) - set(state.grants.by_number)):
+                yield f"{item.id} is still pending although its grant has ended"
         for ended in state.block.results.values():
             proposal_id, agent = self._pending.get(ended.request_id, ("", ""))
             is_ended_early = ended.cause in (TallyCause.CLOSED, TallyCause.WITHDRAWN)

@@ -224,7 +224,6 @@ def _withhold_last_vote(cluster: Cluster, grant: TrackedGrant) -> None:
     cluster.network.cuts.clear()
     (proposal_id,) = tracked.proposals
     finish(grant.revoke())
-    cluster.humans.block(cluster.rules.permit_ttl_ms / 1000)
     with suppress(RemoteError):
         finish(AsyncClient(cluster.local_config(faulty)).vote(proposal_id, "approve", "late", node=faulty))
     finish(grant.attempt(tracked))

@@ -31,8 +31,8 @@ def grants(
     A grant gives one value a trusted origin, in one argument of one tool of one agent. Create a grant with
     `acp approve --until`.
 
-    One approver or one voter's operator can revoke a grant. That also cancels the agent's proposed grants. Permits that
-    were already issued stay valid until they expire.
+    One approver or one voter's operator can revoke a grant. That also cancels the agent's proposed grants, and the
+    pending calls that rest on the grant. Permits that were already issued stay valid until they expire.
 
     Examples:
         acp grants

@@ -302,9 +302,9 @@ class LocalVoter:
         if carried is not None and item.epoch >= self._application.state.keys_since.get(self._voter, 0):
             verdicts.append((voting_value(carried.value, carried.shadow), carried.reason))
             grants += carried.grants
-        # §17.13: an enforcement point could otherwise save verdicts, and turn them into votes after a revocation.
-        if any(number not in self._application.state.grants.by_number for number in grants):
-            verdicts.append((VerdictValue.REVIEW, "a grant has ended"))
+        # §17.13: a vote cannot be taken back, so it may rely only on grants whose end would cancel the call.
+        if not call.grants.issuperset(grants):
+            verdicts.append((VerdictValue.REVIEW, "too few voters applied a grant"))
         return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
 
     def vote_on(self, digest: str) -> Vote | None:

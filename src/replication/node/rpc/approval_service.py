@@ -37,10 +37,10 @@ from replication.storage.database import Store
 from replication.storage.proofs import decision_certificate
 
 SUBMISSION_SECONDS: Final = 2.0
-"""The time for which an RPC waits for its turn and for a block, before it reports the call as queued."""
+"""The time for which an RPC waits for its turn and for a block, before it reports that the call has no proposal."""
 
 MAX_WAITING_CALLS: Final = 16
-"""The number of one account's calls that can wait for their turn. Further calls are reported as queued at once.
+"""The number of one account's calls that can wait for their turn. The RPCs of further calls return at once.
 
 Otherwise one account could occupy all the concurrent RPCs that the node allows its enforcement point.
 """
@@ -151,7 +151,7 @@ class ApprovalService:
             async with asyncio.timeout(SUBMISSION_SECONDS):
                 return await work
         self._require_quorum()
-        return await self._look_up(permit) or _queued("the call is waiting to be committed")
+        return await self._look_up(permit) or _unproposed("the call is waiting to be committed")
 
     async def _withdraw(self, permit: Permit, key: str) -> ApprovalStatus:
         status = await self._submit(permit, key)
@@ -171,7 +171,7 @@ class ApprovalService:
             return draft
         lines = self._lines_for(draft[0])
         if lines[0].length >= MAX_WAITING_CALLS:
-            return _queued(f"agent {permit.request.account} is submitting too many calls at once")
+            return _unproposed(f"agent {permit.request.account} is submitting too many calls at once")
         async with AsyncExitStack() as turns:
             for line in lines:
                 await turns.enter_async_context(line)
@@ -210,7 +210,7 @@ class ApprovalService:
                     lambda ticket, _: self._core.propose(ticket, *draft), needs_quorum=False
                 )
             except (CommandError, MempoolFullError) as error:  # A new epoch can invalidate the draft.
-                return _queued(str(error))
+                return _unproposed(str(error))
         return await self._look_up(permit) or self._not_proposed(outcome)
 
     def _draft(self, permit: Permit, key: str, store: Store) -> _Draft | ApprovalStatus:
@@ -223,8 +223,11 @@ class ApprovalService:
         if error := draft_error(proposal, disclosure, state.epoch, self._core.genesis.cluster):
             return self._ended(error)
         if (outcome := check_proposal(state, proposal).outcome) is not None:
-            is_full = outcome.reason == Reason.AUDIT_LOG_QUOTA_EXCEEDED and _needs_archive(state, proposal)
-            return self._ended(outcome.message) if is_full else self._not_proposed(outcome)
+            if outcome.reason != Reason.AUDIT_LOG_QUOTA_EXCEEDED or _fits_elsewhere(state, proposal):
+                return self._not_proposed(outcome)
+            # The account's open calls return their deposits when they end. Without any, a retry would not help.
+            has_deposits = used_slots(state, proposal)[quota_keys(proposal)[-1]]
+            return _unproposed(outcome.message, is_full=True) if has_deposits else self._ended(outcome.message)
         return proposal, disclosure
 
     def _next_state(self) -> State:
@@ -238,11 +241,13 @@ class ApprovalService:
         """Return the status of a call whose proposal the ledger rejects."""
         if outcome.reason in (Reason.CALL_TOO_OLD, Reason.AGENT_BLOCKED, Reason.REQUEST_ID_REUSED):
             return self._ended(outcome.message)
-        return _queued(outcome.message)
+        if outcome.reason == Reason.GRANT_REFUSED:
+            return self._ended(outcome.message, TallyCause.GRANT_ENDED)
+        return _unproposed(outcome.message, is_full=outcome.reason == Reason.TOO_MANY_PROPOSALS)
 
-    def _ended(self, reason: str) -> ApprovalStatus:
+    def _ended(self, reason: str, cause: TallyCause | None = None) -> ApprovalStatus:
         self._require_quorum()  # An isolated node would not know that another voter has proposed the call.
-        return ApprovalStatus("", Decision.NO_QUORUM, reason=reason)
+        return ApprovalStatus("", Decision.NO_QUORUM, reason=reason, cause=cause)
 
     def _require_quorum(self) -> None:
         if not self._core.can_decide(self._driver.clock()):
@@ -260,20 +265,14 @@ def _read_permit(raw: bytes, caller: Caller) -> Permit:
     return permit
 
 
-def _needs_archive(state: State, proposal: Proposal) -> bool:
-    """Return whether a call that exceeds its quota would wait in vain, so that its caller must learn the reason now.
-
-    The account's open calls return their deposits when they end, and another voter may have room. Up to f voters may
-    never propose the call.
-    """
-    if used_slots(state, proposal)[quota_keys(proposal)[-1]]:
-        return False
+def _fits_elsewhere(state: State, proposal: Proposal) -> bool:
+    """Return whether a correct voter has room for a call. Up to f voters may never propose the call."""
     results = (check_proposal(state, replace(proposal, proposer=voter)) for voter in state.epoch.ids)
-    return sum(result.has_effect for result in results) <= state.epoch.max_faulty
+    return sum(result.has_effect for result in results) > state.epoch.max_faulty
 
 
-def _queued(reason: str) -> ApprovalStatus:
-    return ApprovalStatus("", Decision.PENDING, reason=reason)
+def _unproposed(reason: str, *, is_full: bool = False) -> ApprovalStatus:
+    return ApprovalStatus("", Decision.PENDING, reason=reason, is_full=is_full)
 
 
 def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
@@ -284,9 +283,9 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
     certificate = decision_certificate(store, known.number)
     if certificate is None:  # A checkpoint keeps an approval for as long as it can be used.
         decision = Decision.NO_QUORUM if known.decision is Decision.APPROVED else known.decision
-        return ApprovalStatus(known.id, decision, reason=f"{known.id} has ended and is archived")
+        return ApprovalStatus(known.id, decision, reason=f"{known.id} has ended and is archived", cause=known.cause)
     reason = _end_reason(known.id, store.data(known.tally, Tally)) if known.decision is Decision.NO_QUORUM else ""
-    return ApprovalStatus(known.id, known.decision, certificate.decode(), reason)
+    return ApprovalStatus(known.id, known.decision, certificate.decode(), reason, cause=known.cause)
 
 
 def _end_reason(proposal_id: str, tally: Tally) -> str:
@@ -294,6 +293,8 @@ def _end_reason(proposal_id: str, tally: Tally) -> str:
         return f"{proposal_id} was withdrawn"
     if tally.cause == TallyCause.CLOCK_REPAIR:
         return f"{proposal_id} was ended by a clock repair"
+    if tally.cause == TallyCause.GRANT_ENDED:
+        return f"{proposal_id} was canceled, because it rested on a grant that has ended"
     if tally.cause == TallyCause.BLOCKED:
         return f"{proposal_id} was closed by {tally.blocked_by}, which blocks the agent"
     return f"{proposal_id} was not decided in time"

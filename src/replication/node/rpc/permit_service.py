@@ -26,7 +26,7 @@ from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.crypto.roles import Identity
-from replication.ledger.calls import claim_error
+from replication.ledger.calls import account_slots, claim_error
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.dry_run import audit_log_usage, limit_refusals, refusals
@@ -833,6 +833,8 @@ class PermitService:
         usage = [QuotaUsage(quota, 0, limit) for quota, limit in levels]
         for owner, used in state.pending_calls.items():
             quota, limit = levels[len(owner)]
+            if quota == "account_pending_calls":  # Other accounts can leave it fewer slots than it already has.
+                limit = max(used, account_slots(state, *owner))
             usage.append(QuotaUsage(quota, used, limit, *owner))
         return usage
 

@@ -103,7 +103,9 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
     if record.grant is not None:
         details["grant"] = grant_info(store, row.number, record.target, record.grant).grant
     # A list also shows why a call ended without a decision.
-    if tally is not None and (not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)):
+    if tally is not None and (
+        not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED)
+    ):
         close = _data(tally, Tally).close
         details["tally"] = _copy_into(
             messages.TallyInfo,

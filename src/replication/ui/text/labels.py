@@ -20,6 +20,7 @@ _LABELS: Final[dict[str, tuple[str, Tone]]] = {
     "abstain": ("Abstained", "odd"),
     "expired": ("Expired", "odd"),
     "withdrawn": ("Withdrawn", "odd"),
+    "canceled": ("Canceled", "odd"),
     "agent_stopped": ("Agent stopped", "odd"),
     "no_quorum": ("No quorum", "odd"),
     "not_executed": ("Approved, not executed", "odd"),

@@ -286,6 +286,8 @@ def no_quorum_reason(tally: TallyInfo) -> str:
         return "the enforcement point withdrew the call, because the agent no longer waits for it"
     if tally.cause == TallyCause.CLOCK_REPAIR:
         return "a clock repair ended all open proposals; propose it again if it is still needed"
+    if tally.cause == TallyCause.GRANT_ENDED:
+        return "the call rested on a grant that was revoked or has expired; if the agent still waits, it asks again"
     if tally.cause == TallyCause.BLOCKED:
         return f"the call was closed by {tally.blocked_by}, which quarantined or terminated the agent"
     if not tally.quorum_met:
@@ -294,11 +296,12 @@ def no_quorum_reason(tally: TallyInfo) -> str:
 
 
 def cancellation_label(proposal: ProposalInfo) -> str:
-    """Return "withdrawn" or "closed by prop-N" for a pending call that ended that way, and "" otherwise."""
+    """Return "withdrawn", "canceled" or "closed by prop-N" for a pending call that ended that way, and "" otherwise."""
     tally = proposal.tally
     if tally is not None and tally.blocked_by:
         return f"closed by {tally.blocked_by}"
-    return "withdrawn" if tally is not None and tally.cause == TallyCause.WITHDRAWN else ""
+    labels = {TallyCause.WITHDRAWN: "withdrawn", TallyCause.GRANT_ENDED: "canceled"}
+    return "" if tally is None else labels.get(tally.cause, "")
 
 
 def state(proposal: ProposalInfo) -> str:
