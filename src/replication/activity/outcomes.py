@@ -15,7 +15,7 @@ from replication.errors import UsageError
 from replication.permits.objections import OBJECTIONS
 from replication.schema.call_details import conversation_id
 from replication.schema.epochs import Epoch
-from replication.schema.permits import PermitVerdict, VerdictValue, combined_verdict
+from replication.schema.permits import PermitVerdict, VerdictValue, agreeing, combined_verdict
 from replication.schema.records import Explanation, TallyCause, VerdictCode
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict
@@ -45,7 +45,7 @@ class Outcome(StrEnum):
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
-    """Too few verdicts are available, or the decision on a call that a limit covers is not."""
+    """Too few verdicts are available, or the voters have different limits for the call."""
 
     @property
     def by_voters(self) -> Outcome:
@@ -83,7 +83,6 @@ _BY_VERDICT: Final = {
     VerdictValue.DENY: Outcome.DENIED,
     VerdictValue.REVIEW: Outcome.REVIEW,
     VerdictValue.ERROR: Outcome.ERROR,
-    VerdictValue.LIMITED: Outcome.UNKNOWN,
     None: Outcome.UNKNOWN,
 }
 _BY_DECISION: Final = {
@@ -96,13 +95,7 @@ _BY_CAUSE: Final[Mapping[TallyCause | None, Outcome]] = {
     TallyCause.WITHDRAWN: Outcome.WITHDRAWN,
     TallyCause.BLOCKED: Outcome.AGENT_STOPPED,
     TallyCause.GRANT_ENDED: Outcome.CANCELED,
-}
-
-_AUTOMATIC_OUTCOMES: Final = {
-    Outcome.REVIEW: Outcome.UNKNOWN,
-    Outcome.ALLOWED_IN_REVIEW: Outcome.ALLOWED,
-    Outcome.DENIED_IN_REVIEW: Outcome.DENIED,
-    **dict.fromkeys(_UNANSWERED, Outcome.ERROR),
+    TallyCause.LIMIT: Outcome.CANCELED,
 }
 
 
@@ -141,7 +134,7 @@ class Call:
         logged_ms: The median of the times at which the voters logged the call, or 0 if it is not known. Lists are
             sorted and filtered by this time, because neither the enforcement point nor one voter can move it.
         claimed_agent: The name in the request if `agent` is empty. It is not evidence about that agent.
-        is_automatic: Whether a limit covers the call and a quorum had no objection, so that no approver was needed.
+        is_limited: Whether a voter found that the call only had to fit its limits.
         conversation: The conversation ID that f + 1 voters report alike, or an empty string.
         arguments: The masked arguments that f + 1 voters report alike, or None.
         is_shortened: Whether the voters replaced parts of `arguments` with `…`.
@@ -161,7 +154,7 @@ class Call:
     is_confirmed: bool = True
     logged_ms: int = 0
     claimed_agent: str = ""
-    is_automatic: bool = False
+    is_limited: bool = False
     conversation: str = ""
     arguments: dict[str, Any] | None = field(default=None, hash=False)
     is_shortened: bool = False
@@ -174,8 +167,6 @@ class Call:
 
     def with_proposal(self, proposal_id: str, outcome: Outcome) -> Call:
         """Return the call with its proposal, and with the outcome that `review_outcome` gives for that proposal."""
-        if self.is_automatic:
-            outcome = _AUTOMATIC_OUTCOMES[outcome]
         return replace(self, proposal_id=proposal_id, outcome=outcome, outvoted=_outvoted(self.verdicts, outcome))
 
     @property
@@ -266,16 +257,15 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
         )
         for voter, (verdict, explanation) in sorted(verdicts.items())
     )
-    limited = {voter for voter, (verdict, _) in verdicts.items() if verdict.value is VerdictValue.LIMITED}
-    counted = [item for item in shown if item.voter in epoch.ids]
-    values = [VerdictValue.LIMITED if item.voter in limited else item.value for item in counted]
+    counted = agreeing({voter: verdicts[voter][0] for voter in verdicts.keys() & set(epoch.ids)}, epoch.max_faulty)
+    values = [item.value for item in shown if item.voter in counted]
     outcome = _BY_VERDICT[combined_verdict(values, epoch.n, epoch.quorum)]
     outvoted = _outvoted(shown, outcome)
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
     is_confirmed = len(shown) > epoch.max_faulty
     call = Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
-    if limited and sum(item.value is VerdictValue.ALLOW for item in counted) >= epoch.quorum:
-        call = replace(call, is_automatic=True)
+    if any(verdict.value is VerdictValue.LIMITED for verdict, _ in verdicts.values()):
+        call = replace(call, is_limited=True)
     # Byzantine voters alone can neither attribute a refused request to an agent, nor take a call away from its agent.
     authorized = sum(not verdict.is_unauthorized for verdict, _ in verdicts.values())
     is_attributed = authorized == len(verdicts) or authorized > epoch.max_faulty

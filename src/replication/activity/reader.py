@@ -313,11 +313,14 @@ class CallReader:
         return len(item.reports) >= self._panel.witnesses
 
     def _is_settled(self, item: ReportedCall) -> bool:
-        """Return whether waiting longer for verdicts on a call, or for an automatic decision, is pointless."""
+        """Return whether waiting longer for verdicts on a call is pointless."""
         rules = self._panel.epochs.latest.rules
         age_ms = self.now_ms - item.call.requested_ms
         if not -2 * rules.max_clock_skew_ms <= age_ms <= rules.permit_ttl_ms + rules.max_clock_skew_ms:
             return True  # No voter can allow the call now, even if its clock is ahead.
+        # If the ledger refuses to charge a call, the voters object to it again while they still accept its time.
+        if item.call.is_limited and age_ms <= rules.max_clock_skew_ms:
+            return False
         if item.call.outcome is Outcome.UNKNOWN:
-            return len(item.reports) == len(self._panel.voters) and not item.call.is_automatic
+            return len(item.reports) == len(self._panel.voters)
         return item.reports.keys() >= self.pages.keys() or self.now_ms - item.call.logged_ms >= SETTLE_MS

@@ -328,7 +328,6 @@ class ProposalInfo(Struct, frozen=True):
                 f"{self.decision.value}"
             )
 
-    is_automatic_call: bool = False
     """Whether this is a tool call that a limit covers and that needs no approver."""
     is_stop: bool = False
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
@@ -578,17 +577,17 @@ class LimitUsage(Struct, frozen=True):
     max: Amount
     """The greatest total in a window."""
     used: Amount
-    """The total of the calls that were approved in the window. Approvers can take it above `max`."""
-    reserved: Amount
-    """The total of the open calls that can still be approved within the limit."""
+    """The total of the calls in the window. Approvers can take it above `max`."""
     left: Amount
     """The amount that still fits."""
     per: str = ""
     """The expression that divides the limit, or an empty string."""
     value: str = ""
-    """The value of `per`, which a caller chose."""
-    problem: str = ""
-    """The reason why the node does not know the totals and approves no covered call, or an empty string."""
+    """The value of `per`, which a caller chose. Until the node has seen it, this is `#` and the start of its digest."""
+    value_digest: str = ""
+    """The digest under which the ledger counts the value of `per`."""
+    id: str = ""
+    """The ID under which the ledger counts the limit."""
 
 
 class LimitList(Struct, frozen=True):
@@ -640,8 +639,10 @@ class ApprovalStatus(Struct, frozen=True):
     """The status of a request for human approval of a tool call.
 
     `proposal_id` is empty if the call has no proposal, and `certificate` is empty until a proposal has ended. The
-    decision `NO_QUORUM` means that the call was withdrawn, expired or was closed by a hold. `reason` explains such an
-    end, or why a pending call has no proposal yet. `is_full` says that it gets none until other calls end.
+    decision `NO_QUORUM` means that the call ended without a decision. `reason` explains such an end, or why a pending
+    call has no proposal yet. `is_full` says that it gets none until other calls end.
+
+    A call that only has to fit its limits gets no proposal. If it is approved, `certificate` is its `charge_proof`.
     """
 
     proposal_id: Annotated[str, Meta(pattern=r"\A(?:prop-(?:[0-9]{4}|[1-9][0-9]{4,14}))?\Z")]
@@ -785,6 +786,8 @@ class PolicyReload(Struct, frozen=True):
     node_id: Name
     policy: PolicyInfo
     previous_digest: str
+    new_limits: tuple[str, ...] = ()
+    """The names of the limits that start from zero."""
 
 
 class ClusterStatus(Struct, frozen=True):

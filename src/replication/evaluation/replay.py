@@ -10,7 +10,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,12 +24,14 @@ from replication._util.times import host_time_ms
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
-from replication.node.core.limit_counter import LimitCounter
+from replication.ledger.totals import Totals
+from replication.node.core.limits import Limits
 from replication.node.core.permit_evaluator import call_input, judgment_of, manual_evaluation
 from replication.policy.checks.findings import Finding
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.limits import AmountError
 from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
 from replication.schema.connections import CONNECT
@@ -204,25 +206,26 @@ class ReplayedLimits:
     """The limits of policy files during one run or one test. Time passes only between recorded calls."""
 
     def __init__(self, policy_set: PolicySet) -> None:
-        self._counter = LimitCounter(policy_set)
-        self._now_ms = 0
+        self._limits = Limits(policy_set)
+        self._totals = Totals({}, {}, 0)
 
     def apply(self, call: ReplayedCall, evaluation: Evaluation) -> Evaluation:
         """Return the evaluation of a call, tightened by the limits."""
-        if not self._counter.totals:
+        if not self._limits.limits:
             return evaluation
-        return self._counter.apply(_request(call), evaluation, self._time_of(call))
+        return self._limits.apply(_request(call), evaluation, self._totals_at(call))
 
     def count(self, call: ReplayedCall) -> None:
-        """Count a call as approved."""
-        if self._counter.totals and not rejection_of(call):
-            request = _request(call)
-            self._counter.count(request, self._time_of(call), self._counter.covering(request))
+        """Count a call as approved. A call with an invalid amount adds nothing."""
+        if self._limits.limits and not rejection_of(call):
+            totals = self._totals_at(call)
+            with suppress(AmountError):
+                totals.add(charge for _, charge in self._limits.charges(_request(call), totals))
 
-    def _time_of(self, call: ReplayedCall) -> int:
+    def _totals_at(self, call: ReplayedCall) -> Totals:
         recorded_ms = call.recorded.requested_ms if call.recorded else 0
-        self._now_ms = max(self._now_ms, recorded_ms) or host_time_ms()
-        return self._now_ms
+        self._totals = self._totals._replace(time_ms=max(self._totals.time_ms, recorded_ms) or host_time_ms())
+        return self._totals
 
 
 def _failure(evaluation: Evaluation) -> str:

@@ -24,6 +24,7 @@ from replication.errors import CanonicalJSONError
 from replication.ledger.calls import (
     MAX_CALLS_PER_BATCH,
     call_error,
+    charge_error,
     has_majority_excerpt,
     has_signed_excerpts,
     is_bound_to_evidence,
@@ -39,6 +40,7 @@ from replication.schema.grants import VALUE_FORM, value_in
 from replication.schema.records import (
     MAX_ITEMS,
     NO_EVIDENCE,
+    ChargeRequest,
     Disclosure,
     Equivocation,
     InclusionProof,
@@ -120,7 +122,10 @@ def require_valid_content(command: Command) -> None:
 
 
 def require_valid_calls(command: Command, epoch: Epoch, cluster: str) -> None:
-    """Raise `CommandError` unless every pending call in a command carries a quorum of valid verdicts (§17.9)."""
+    """Raise `CommandError` unless every tool call in a command carries a quorum of valid verdicts (§17.9)."""
+    record = command.body.record if isinstance(command.body, Signed) else None
+    if isinstance(record, ChargeRequest) and (error := charge_error(record, epoch)):
+        raise CommandError(error)
     proposals = command.body.proposals if isinstance(command.body, SignedBatch) else ()
     if sum(map(_is_call, proposals)) > MAX_CALLS_PER_BATCH:
         raise CommandError(f"a batch can contain at most {MAX_CALLS_PER_BATCH} pending calls")

@@ -20,8 +20,8 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
-from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import poll_for, quota_keys, used_slots
+from replication.ledger import charges, devices, quotas, totals
+from replication.ledger.calls import quota_keys
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
 from replication.ledger.grant_table import NO_GRANTS, ApprovedGrant, GrantTable
 from replication.ledger.state import (
@@ -46,6 +46,7 @@ from replication.schema.records import (
     Approval,
     ApprovedChange,
     Batch,
+    ChargedCall,
     ClockRepaired,
     CommittedBallot,
     CountedApproval,
@@ -100,6 +101,8 @@ def apply_entry(state: State, entry: Entry) -> None:
         for digest in [digest for digest, item in state.open.items() if data.accused in item.votes]:
             state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)
             state.block.touched[digest] = None
+    elif isinstance(data, ChargedCall):
+        totals.apply_charged(state, data, entry.sequence)
     elif isinstance(data, ClockRepaired):
         _repair_times(state, entry)
     elif isinstance(data, ApprovedChange):
@@ -150,6 +153,8 @@ def _charge(state: State, entry: Entry) -> None:
         _charge_proposal(state, data.item, cast("Batch", data.signed.record), size)
     elif isinstance(data, CommittedBallot):
         _charge_ballot(state, data, size)
+    elif isinstance(data, ChargedCall):  # `size` assumes that the block's command is as long as the entry.
+        quotas.charge(state, quotas.call_payer(entry.actor_id, data), size - len(entry.line) + data.length)
     elif isinstance(data, Tally):
         quotas.charge(state, state.open[data.proposal].payer, min(size, charges.prepaid_tally_bytes(n)))
     elif isinstance(data, Signed) and not revoked_grant(data.record):  # A grant has prepaid its revocation.
@@ -258,7 +263,7 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
         number=state.proposals,
         entry=entry.sequence,
         proposed_ms=entry.time_ms,
-        poll=poll_for(proposal, epoch, rules),
+        poll=epoch.poll(proposal.action, proposal.target, proposal.proposer, rules),
         epoch=batch.epoch,
         batch=batch.root,
         subjects=frozenset(subjects_of(proposal)),
@@ -284,7 +289,7 @@ def _count_open(state: State, item: OpenProposal, delta: int) -> None:
     if proposal.call is None:
         _count(state.open_counts, [(key, proposal.action == GOVERNANCE) for key in item.payer], delta)
     else:
-        _count(used_slots(state, proposal), quota_keys(proposal), delta)
+        _count(state.pending_calls, quota_keys(proposal), delta)
 
 
 def _count(counts: dict[Any, int], keys: Iterable[object], delta: int) -> None:
@@ -317,6 +322,8 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
         state.block.effects.executed.append(tally.proposal)
     if finished.decision is Decision.APPROVED and proposal.action != GOVERNANCE:
         _apply_approval(state, proposal, entry)
+    if finished.decision is Decision.APPROVED and proposal.call is not None:
+        totals.Totals.of(state).add(totals.charges_of(proposal.call.verdicts))
     if finished.decision is Decision.APPROVED and proposal.grant is not None:
         approved = ApprovedGrant(item.number, proposal.target, proposal.grant)
         state.grants = GrantTable((*state.grants.items, approved)).at(entry.time_ms)
@@ -388,6 +395,8 @@ def _repair_times(state: State, entry: Entry) -> None:
     state.repairs = (*state.repairs, (entry.sequence, now_ms))
     # End all grants, because their end times were validated against the wrong clock.
     state.grants = NO_GRANTS
+    totals.Totals.of(state).lower_times()
+    state.charged_calls = {}  # The repair has voided their verdicts.
     state.rejoined_ms = {voter: min(time_ms, now_ms) for voter, time_ms in state.rejoined_ms.items()}
     for item in state.status_list.items():
         if not isinstance(item, Approver) and item.time_ms > now_ms:
@@ -422,7 +431,7 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
     for digest, item in state.open.items():
         _lock_target(state, item)
         proposal = item.proposal
-        poll = poll_for(proposal, new, state.rules_of(item.epoch))
+        poll = new.poll(proposal.action, proposal.target, proposal.proposer, state.rules_of(item.epoch))
         recounted = replace(item, poll=poll, votes={})
         state.open[digest] = recounted
         recounted.count_approvals(item.approvals)

@@ -1,4 +1,4 @@
-"""Pending calls: the proposals in which approvers decide on one permit request (PROTOCOL.md §17.9).
+"""Tool calls in the ledger: pending calls, which approvers decide, and requests for a charge (PROTOCOL.md §17.9).
 
 A pending call carries a commit quorum of signed verdicts, and its evidence must reproduce the request that those
 verdicts name. Its proposer therefore chooses nothing that matters: not the call, the account, the voting window or the
@@ -8,6 +8,7 @@ withdrawal hash. The checks in this module depend only on the epoch. `validate` 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Raw
@@ -15,20 +16,24 @@ from msgspec import Raw
 from agent_consensus.formats.names import account_of
 from replication._util.codec import MalformedError, encode
 from replication.consensus.approval import PERMIT
-from replication.consensus.rules import Poll
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.permits import (
     Permit,
+    VerdictProof,
+    agreeing,
     carried_proofs,
     carry,
     proposed_request,
+    restore_proofs,
     select_excerpts,
     withdrawal_hash,
 )
 from replication.schema.records import (
     MAX_EXCERPTS_BYTES,
+    CarriedVerdict,
+    ChargeRequest,
     Claim,
     Disclosure,
     PendingCall,
@@ -37,7 +42,6 @@ from replication.schema.records import (
     VerdictCode,
     is_unopposed,
 )
-from replication.schema.voting_rules import ClusterRules
 
 MAX_CALLS_PER_BATCH: Final = 8
 """The maximum number of pending calls in a batch, which bounds the signatures that one command makes a node verify."""
@@ -51,23 +55,12 @@ def proposal_for(
 ) -> tuple[Proposal, Disclosure]:
     """Build the proposal that submits a permit request to approvers, and its evidence.
 
-    The proposal carries the valid verdicts of `permit` that admit a proposal, except for outvoted objections to an
-    automatic call. `call_error` checks whether they suffice.
-    The evidence has as many of their excerpts as fit, so excerpts never keep a call from its approvers.
+    The proposal carries the valid verdicts of `permit` that agree on the charges. `call_error` checks whether they
+    suffice. The evidence has as many of their excerpts as fit, so excerpts never keep a call from its approvers.
     With a `withdrawal_key`, the proposal only records that the call was withdrawn.
     """
     request = permit.request
-    verdicts = {
-        voter: carried
-        for voter, proof in permit.verdicts.items()
-        if (carried := carry(proof)) is not None
-        and proof.verdict.is_about(request)
-        and proof.verdict.epoch >= epoch.repaired
-        and proof.verifies(request.cluster, epoch.key(voter) or b"")
-    }
-    unopposed = {voter: verdict for voter, verdict in verdicts.items() if is_unopposed(verdict.value, verdict.shadow)}
-    if len(unopposed) >= epoch.quorum and any(verdict.value == "limited" for verdict in unopposed.values()):
-        verdicts = unopposed
+    verdicts = _usable_verdicts(permit, epoch)
     evidence = encode(request.evidence)
     room = min(MAX_EXCERPTS_BYTES, MAX_COMMAND_BYTES - _RESERVED_BYTES - len(evidence) - len(encode(verdicts)))
     excerpts = select_excerpts((verdict.excerpt for verdict in verdicts.values()), permit.excerpts, room)
@@ -84,21 +77,67 @@ def proposal_for(
         request.review,
         permit.review_key,
     )
-    window_ms, expiry_ms = epoch.rules.call_deadlines(is_automatic=call.is_automatic)
     proposal = Proposal(
         proposer=proposer,
         request_id=request.digest,
         action=PERMIT,
         target=request.agent,
         evidence=disclosure.salted,
-        window_ms=window_ms,
-        expiry_ms=expiry_ms,
+        window_ms=epoch.rules.window_ms(PERMIT),
+        expiry_ms=epoch.rules.expiry_ms(PERMIT),
         created_ms=now_ms,
         requested_by=request.enforcer,
         call=call,
         repaired=epoch.repaired,
     )
     return proposal, disclosure
+
+
+def _usable_verdicts(permit: Permit, epoch: Epoch) -> dict[str, CarriedVerdict]:
+    valid = {
+        voter: carried
+        for voter, proof in permit.verdicts.items()
+        if (carried := carry(proof)) is not None
+        and proof.verdict.is_about(permit.request)
+        and proof.verdict.epoch >= epoch.repaired
+        and proof.verifies(permit.request.cluster, epoch.key(voter) or b"")
+    }
+    return agreeing(valid, epoch.max_faulty)
+
+
+def charge_request_for(permit: Permit, cluster: str, epoch: int) -> ChargeRequest:
+    """Build the record that submits a call without objections to the ledger. Admission checks its verdicts."""
+    verdicts = {voter: carried for voter, proof in permit.verdicts.items() if (carried := carry(proof)) is not None}
+    return ChargeRequest(cluster, epoch, *permit.request.subject, verdicts, permit.request.fixed_parts)
+
+
+def charge_error(request: ChargeRequest, epoch: Epoch) -> str:
+    """Return why a call cannot be charged to its limits in an epoch, whatever their totals are, or an empty string."""
+    verdicts = request.verdicts.values()
+    if not all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts):
+        return "a voter objects to the call, so it needs a review"
+    if not any(verdict.charges for verdict in verdicts):
+        return "no limit covers the call"
+    # The ledger forgets a charged call once its verdicts have expired, and new voting rules could revive them.
+    if any(verdict.epoch != epoch.number for verdict in verdicts):
+        return f"a verdict is not of the current epoch, {epoch.number}"
+    return _verdicts_error(restore_proofs(request.subject, request.verdicts), epoch, request.cluster)
+
+
+def _verdicts_error(proofs: Mapping[str, VerdictProof], epoch: Epoch, cluster: str) -> str:
+    """Return why verdicts are not a commit quorum that agrees on the charges of its call, or an empty string."""
+    if len(proofs) < epoch.quorum:
+        return (
+            f"{len(proofs)} current voters signed allow or review with the same limits, but {epoch.quorum} are needed"
+        )
+    if len(agreeing({voter: proof.verdict for voter, proof in proofs.items()}, epoch.max_faulty)) < len(proofs):
+        return "too few verdicts have one of the charges of the call"
+    for voter, proof in proofs.items():
+        if not proof.verifies(cluster, epoch.key(voter) or b""):
+            return f"the verdict of {voter} is not validly signed for this call"
+        if proof.verdict.epoch < epoch.repaired:
+            return f"a clock repair has voided the verdict of {voter}"
+    return ""
 
 
 def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
@@ -109,21 +148,14 @@ def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
         return "" if is_consistent else "a proposal must contain a pending call exactly if its action is permit"
     if not isinstance(proposal.evidence, SaltedDigest):
         return "a pending call must have its permit request as evidence"
-    if (proposal.window_ms, proposal.expiry_ms) != epoch.rules.call_deadlines(is_automatic=call.is_automatic):
+    if (proposal.window_ms, proposal.expiry_ms) != (epoch.rules.window_ms(PERMIT), epoch.rules.expiry_ms(PERMIT)):
         return "a pending call must have the voting window and the expiry that the voting rules set for permits"
     if call.withdrawal_key and not is_withdrawal_key(call, call.withdrawal_key):
         return "the withdrawal key does not match the withdrawal hash of the call"
-    if len(call.verdicts) < epoch.quorum:
-        return f"{len(call.verdicts)} current voters signed allow or review for the call, but {epoch.quorum} are needed"
-    for voter, proof in carried_proofs(proposal, call).items():
-        if not proof.verifies(cluster, epoch.key(voter) or b""):
-            return f"the verdict of {voter} is not validly signed for this call"
-        if proof.verdict.epoch < epoch.repaired:
-            return f"a clock repair has voided the verdict of {voter}"
-    # A faulty proposer could otherwise add its own objection, and so subject an automatic call to the voting rules.
-    if call.review and not call.is_automatic and withdrawal_hash(call.review_key) != call.review:
+    # A faulty proposer could otherwise add its own objection to a limited call, and so have the call charged twice.
+    if call.review and withdrawal_hash(call.review_key) != call.review:
         return "the enforcement point has not sent the call to review"
-    return ""
+    return _verdicts_error(carried_proofs(proposal, call), epoch, cluster)
 
 
 def is_bound_to_evidence(proposal: Proposal, disclosure: Disclosure, cluster: str) -> bool:
@@ -160,20 +192,8 @@ def is_withdrawal_key(call: PendingCall, key: str) -> bool:
     return bool(key) and withdrawal_hash(key) == call.withdrawal
 
 
-def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None) -> Poll:
-    """Return an empty vote counter for a proposal. See `Epoch.poll`."""
-    if proposal.is_automatic_call:
-        return epoch.for_automatic_calls.poll(proposal.action, proposal.target, proposal.proposer)
-    return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
-
-
-def used_slots(state: State, proposal: Proposal) -> Counter[tuple[str, ...]]:
-    """Return the numbers of the open calls that compete with a call for slots, by `quota_keys`."""
-    return state.automatic_calls if proposal.is_automatic_call else state.pending_calls
-
-
 def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, str]]:
-    """Return the keys of `used_slots` for a call: the cluster, its enforcement point and its account."""
+    """Return the keys of `State.pending_calls` for a call: the cluster, its enforcement point and its account."""
     fixed_parts = 1 if proposal.call is None else proposal.call.fixed_parts
     return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
 

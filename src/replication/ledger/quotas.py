@@ -39,7 +39,17 @@ from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
 from replication.ledger import charges
 from replication.ledger.results import Reason
 from replication.ledger.state import Payer, State
-from replication.schema.records import Proposal, Receipt, Rejoin, Relay, RemoveDevice, Signed, VerdictRoot
+from replication.schema.records import (
+    ChargedCall,
+    ChargeRequest,
+    Proposal,
+    Receipt,
+    Rejoin,
+    Relay,
+    RemoveDevice,
+    Signed,
+    VerdictRoot,
+)
 
 
 class Part(StrEnum):
@@ -133,6 +143,11 @@ def from_reserve(proposal: Proposal, reason: str) -> Proposal | None:
     return replace(proposal, reserve=True) if has_reserve and not proposal.reserve else None
 
 
+def call_payer(voter: str, call: ChargeRequest | ChargedCall) -> Payer:
+    """Return who pays for a limited call that a voter submits."""
+    return path(voter, Part.SHARE, call.enforcer, account_of(call.agent, call.fixed_parts))
+
+
 def ballot_payer(voter: str) -> Payer:
     """Return who pays for what no proposal has prepaid in a voter's ballots: changed and uncounted votes."""
     return path(voter, Part.SHARE, "(ballots)")
@@ -144,6 +159,8 @@ def record_payer(state: State, signed: Signed, size: int) -> Payer:
     match record := signed.record:
         case VerdictRoot():
             return path(signer, Part.SHARE)
+        case ChargeRequest():
+            return call_payer(signer, record)
         case Rejoin() if signer in state.rejoined_ms:
             return path(signer, Part.RESERVE, _OTHER, "(rejoins)")
         case Receipt() if signer in state.epoch:

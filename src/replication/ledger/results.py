@@ -39,21 +39,18 @@ class Reason(StrEnum):
 
     Free the space with `acp audit archive`, or raise `audit_log_mib` in the voting rules. A voter's operator can still
     propose holds and governance changes on the node's host, with `--node-dir`.
-
-    An archive does not free the calls that were approved within `max_limit_window_days`. If limited calls fill the
-    quota, raise `audit_log_mib`, or lower `max_limit_window_days` to the longest window of your limits.
     """
     CALL_TOO_OLD = "CALL_TOO_OLD"
-    """A tool call was not submitted to approvers within the voting window of permits. Request a new permit."""
+    """A tool call reached the ledger after its verdicts had expired. Request a new permit."""
     AGENT_BLOCKED = "AGENT_BLOCKED"
-    """A tool call cannot be submitted to approvers, because its agent is quarantined or terminated.
+    """A tool call cannot be reviewed or charged to a limit, because its agent is quarantined or terminated.
 
     Request a new permit after the agent has been released.
     """
     NOT_WITHIN_LIMIT = "NOT_WITHIN_LIMIT"
-    """A voter cannot approve a tool call, because the call exceeds a limit or the voter does not know the totals.
+    """A tool call exceeds a limit, or the limit has too many values of `per` to count another.
 
-    Run `acp policy limits` to see the cause. Repeat the call when the limit has room.
+    Run `acp policy limits` to see the totals. Repeat the call when the limit has room.
     """
     WITHDRAWAL_REFUSED = "WITHDRAWAL_REFUSED"
     """A pending call was closed without its withdrawal key, or the key was used for another kind of proposal.

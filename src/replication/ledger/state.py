@@ -56,6 +56,9 @@ A call can be submitted for at most a week, so a forgotten call cannot be propos
 Payer = tuple[str, ...]
 """The keys of the quotas that pay for something, from a part of the audit log down to a client. See `quotas`."""
 
+Buckets = tuple[tuple[int, str], ...]
+"""The block time at which each amount of a limit's total stops counting, and that amount. See `totals`."""
+
 
 class RecordedVote(Struct, frozen=True):
     """A committed vote with its signature, and the sequence number of its ballot's audit entry.
@@ -420,6 +423,13 @@ class State:
     restrictions: Annotated[dict[str, tuple[tuple[int, Payer], ...]], FieldKind.TABLE] = field(default_factory=dict)
     """The proposal number and the payer of each approved restriction that is in force, by target."""
 
+    buckets: Annotated[dict[str, Buckets], FieldKind.TABLE] = field(default_factory=dict)
+    """The totals of the limits. Read them through `totals.Totals`."""
+    bucket_counts: Annotated[dict[str, int], FieldKind.TABLE] = field(default_factory=dict)
+    """The `Totals.counts` of `buckets`."""
+    charged_calls: Annotated[dict[str, tuple[int, int]], FieldKind.TABLE] = field(default_factory=dict)
+    """The expiry of the verdicts and the audit sequence number of each recently charged call, by request digest."""
+
     faulty: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
     """The sequence number of the equivocation proof against each voter that is proven faulty."""
     incarnations: Annotated[dict[str, str], FieldKind.PER_VOTER] = field(default_factory=dict)
@@ -441,8 +451,6 @@ class State:
     """The number of open proposals for whose votes and tally each key of a `Payer` keeps space free."""
     pending_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
     """The number of calls that wait for approvers, under the keys `()`, `(enforcer,)` and `(enforcer, account)`."""
-    automatic_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
-    """The number of open automatic calls, under the same keys. Calls that wait for approvers cannot starve them."""
     locks: Annotated[dict[tuple[str, ...], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
     """The IDs of the open proposals by proposer, client and target, if the voting rules lock targets.
 

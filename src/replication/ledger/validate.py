@@ -17,7 +17,7 @@ from replication._util.limits import format_proposal_id
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
-from replication.ledger import charges, devices, quotas
+from replication.ledger import charges, devices, quotas, totals
 from replication.ledger.calls import account_slots, claim_error, find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.grants import check_grant, check_revocation
@@ -37,6 +37,7 @@ from replication.schema.records import (
     AddDevice,
     Approval,
     Batch,
+    ChargeRequest,
     Close,
     DeviceStatement,
     Equivocation,
@@ -58,7 +59,7 @@ from replication.schema.records import (
     revoked_grant,
 )
 from replication.schema.status_list import MAX_RESTRICTIONS, Approver
-from replication.schema.voting_rules import AUTOMATIC_CALL_SLOTS, ruled_as
+from replication.schema.voting_rules import ruled_as
 
 MAX_PROPOSAL_AGE_MS: Final = 600_000
 """The maximum age of a new proposal, measured in block time (§17.2). Ten minutes lets proposals survive a short outage.
@@ -252,8 +253,7 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
         return _duplicate("this tool call", known.id, known.entry)
     if (rejection := _check_age(state, proposal)) is not None:
         return rejection
-    rules = state.epoch.rules
-    limit_ms = rules.permit_ttl_ms + rules.max_clock_skew_ms if call.is_automatic else rules.call_submission_ms
+    limit_ms = state.epoch.rules.call_submission_ms
     if state.time_ms > call.requested_ms + limit_ms:
         return _reject(Reason.CALL_TOO_OLD, f"the call was not proposed within {limit_ms / 1000:.0f} s")
     # A call that is already withdrawn never becomes pending, so it needs no slot.
@@ -270,13 +270,10 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
 
 def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
     """Reject a pending call if its agent is blocked, or its account, enforcement point or cluster has no slot."""
-    if (hold := state.blocking_hold(proposal.target)) is not None:
-        return _defer(Reason.AGENT_BLOCKED, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
+    if (rejection := _check_running(state, proposal.target)) is not None:
+        return rejection
     rules = state.epoch.rules
-    cluster, _, account = keys = quota_keys(proposal)
-    if proposal.is_automatic_call:
-        is_full = any(state.automatic_calls[key] >= size for key, size in zip(keys, AUTOMATIC_CALL_SLOTS, strict=True))
-        return _defer(Reason.TOO_MANY_PROPOSALS, "too many calls under a limit are open") if is_full else None
+    cluster, _, account = quota_keys(proposal)
     # The account's slots keep its enforcement point within `max_pending_calls_per_enforcer`.
     for key, owner, limit, rule in (
         (account, f"agent {account[1]}", account_slots(state, *account), "_per_account or _per_enforcer"),
@@ -287,11 +284,30 @@ def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
     return None
 
 
+def _check_running(state: State, agent: str) -> CheckResult | None:
+    """Reject a tool call of an agent that is quarantined or terminated."""
+    if (hold := state.blocking_hold(agent)) is None:
+        return None
+    return _defer(Reason.AGENT_BLOCKED, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
+
+
+def _check_charge(state: State, request: ChargeRequest) -> CheckResult:
+    """Check whether a call would be charged to its limits. Admission has already verified its verdicts (§17.9)."""
+    if (earlier := state.charged_calls.get(request.request)) is not None:
+        return _duplicate("this tool call", "", earlier[1])
+    if state.time_ms > totals.last_charge_ms(state, request):
+        return _reject(Reason.CALL_TOO_OLD, "the verdicts have expired")
+    # The refusal is not final, because the last block of an idle cluster can be older than a whole window.
+    if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):
+        return _defer(Reason.NOT_WITHIN_LIMIT, "the call does not fit a limit")
+    return _check_running(state, request.agent) or TAKES_EFFECT
+
+
 def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
     The effect of a release or a governance change depends on its position in the audit log, which voters must know. A
-    tool call is compared with its limits at that position too. Only humans approve a grant.
+    vote on a tool call follows from a verdict or from approvers. Only humans approve a grant.
     """
     return proposal.action not in (GOVERNANCE, RELEASE, PERMIT, GRANT)
 
@@ -409,6 +425,8 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
         message = f"{finished.id} was ended by a clock repair. Propose it again if it is still needed"
     elif finished.cause == TallyCause.GRANT_ENDED:
         message = f"{finished.id} was canceled, because it rested on a grant that was revoked or has expired"
+    elif finished.cause == TallyCause.LIMIT:
+        message = f"{finished.id} has ended, because the call no longer fit a limit when it was approved"
     elif finished.cause == TallyCause.BLOCKED:
         message = f"{finished.id} was closed, because its agent was quarantined or terminated"
     return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
@@ -428,6 +446,8 @@ def check_record(state: State, signed: Signed) -> CheckResult:
 def _check_content(state: State, signed: Signed) -> CheckResult:
     record = signed.record
     match record:
+        case ChargeRequest():
+            return _check_charge(state, record)
         case Close():
             return _check_close(state, signed.signer, record)
         case Revoke():

@@ -1,4 +1,4 @@
-"""An enforcer's requests about calls that need a proposal: submitting, waiting for and withdrawing them."""
+"""An enforcer's requests about calls that need the ledger: submitting, waiting for and withdrawing them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from replication.schema.permits import Permit
 from replication.schema.records import MAX_REASON, TallyCause
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
-from replication.verify.permits import check_approval
+from replication.verify.permits import check_approval, check_charge
 
 APPROVAL_REQUEST_SECONDS: Final = 5.0
 """The time limit of one voter's RequestApproval or WithdrawApproval call, apart from the requested wait."""
@@ -43,17 +43,16 @@ MAX_HEDGE_SECONDS: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """The status of a call that needs a proposal.
+    """The status of a call that needs a proposal or a charge.
 
     Attributes:
         decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if
             too few voters responded.
         proposal_id: The call's proposal, or an empty string if it has none.
-        permit: The permit with its verified decision certificate, if the call is approved.
+        permit: The permit with its verified decision certificate or proof of a charge, if the call is approved.
         reasons: Each voter's reason for rejecting the call, or for ending it, or the error of the request to it.
             The reasons of approvers who rejected the call are under `@NAME`.
         deadline_ms: The time at which the call's open proposal ends at the latest, or 0 if it has none.
-        lost_race: Whether the voters rejected the call without a human, as they do if other calls used up a limit.
         cause: What ended a call without a decision, if that is known.
         is_full: Whether the call gets no proposal until other calls end, because it has no slot.
     """
@@ -63,7 +62,6 @@ class Review:
     permit: Permit | None = None
     reasons: dict[str, str] = field(default_factory=dict)
     deadline_ms: int = 0
-    lost_race: bool = False
     cause: TallyCause | None = None
     is_full: bool = False
 
@@ -81,7 +79,7 @@ class Review:
 class Approvals:
     """The client of the voters' approval RPCs, for use on one event loop.
 
-    Voters are called in turn. An approval is proven by its decision certificate. Any other status must be reported by
+    Voters are called in turn. An approval or a charge comes with its proof. Any other status must be reported by
     f + 1 voters, because a Byzantine voter could pretend to have proposed or withdrawn the call.
     """
 
@@ -164,7 +162,7 @@ class Approvals:
                     errors[voter.id] = str(error)
                 review = self._agreed(statuses, voters)
                 # The next voter may be less busy, or have more room. The last f voters may never respond.
-                is_open = review is not None and review.is_unproposed and not review.is_full
+                is_open = permit.is_limited or (review is not None and review.is_unproposed and not review.is_full)
                 if review is not None and (not is_open or len(statuses) >= voters.n - voters.max_faulty):
                     return review
         is_pending = sum(status.decision is Decision.PENDING for status in statuses.values()) > voters.max_faulty
@@ -172,6 +170,10 @@ class Approvals:
 
     def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
         require(status.certificate, "the voter reported an approval without a decision certificate")
+        if permit.is_limited:
+            charged = structs.replace(permit, charge_proof=status.certificate)
+            check_charge(charged, self._genesis, voters)
+            return Review(Decision.APPROVED, permit=charged)
         approved = structs.replace(permit, certificate=status.certificate, excerpts=(), review_key="")
         return Review(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
 
@@ -186,25 +188,23 @@ class Approvals:
             if decision is Decision.PENDING:
                 return Review(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
             if decision is Decision.REJECTED:
-                return self._rejected(proposal_id, statuses, voters)
+                return self._rejected(proposal_id, statuses)
             reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
             return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
         return None
 
-    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review:
+    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> Review:
         for status in statuses.values():
             with suppress(ReplicationError):
                 if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
                     certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
-                    return _rejection_in(certificate, voters.max_faulty)
+                    return _rejection_in(certificate)
         return Review(Decision.REJECTED, proposal_id)
 
 
-def _rejection_in(certificate: DecisionCertificate, max_faulty: int) -> Review:
+def _rejection_in(certificate: DecisionCertificate) -> Review:
     votes = {vote.signed.signer: vote.item for vote in certificate.votes if vote.item.value == "reject"}
     approvals = (signed.record for signed in certificate.approvals)
     vetoes = {APPROVER + approval.approver: approval for approval in approvals if approval.value == "reject"}
     reasons = {name: vote.reason or "no reason given" for name, vote in (votes | vetoes).items()}
-    # Faulty voters alone must not be able to reopen a call that operators rejected.
-    lost_race = not vetoes and sum(not vote.requested_by for vote in votes.values()) > max_faulty
-    return Review(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons, lost_race=lost_race)
+    return Review(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from agent_consensus.calls import permit_error
@@ -18,12 +19,13 @@ from replication.errors import (
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
-    CARRIED_VALUES,
     Permit,
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
+    VerdictProof,
     VerdictValue,
+    agreeing,
     select_excerpts,
     summarize_reasons,
     verdict_from_counts,
@@ -61,6 +63,7 @@ class VerdictCollector:
         "_shadow_count",
         "_unopposed_count",
         "_verdicts",
+        "charged",
         "missing",
         "newest_hold_height",
         "objections",
@@ -81,6 +84,8 @@ class VerdictCollector:
         self.transcript = transcript
         self.voters = voters
         self.newest_hold_height = newest_hold_height
+        self.charged: Permit | None = None
+        """The permit with the proof of its charge, once the ledger has charged the call to its limits."""
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
         self.objections: dict[str, PermitVerdict] = {}
@@ -97,6 +102,10 @@ class VerdictCollector:
         self._shadow_count = 0
         self._denials: dict[str, str] = {}
         self._invalid: dict[str, str] = {}
+
+    def restarted(self, voters: Epoch) -> VerdictCollector:
+        """Return an empty collector for new verdicts on the same request."""
+        return VerdictCollector(self.request, voters, self.newest_hold_height, self.transcript, self._review_key)
 
     def add(self, voter: str, batch: SignedVerdicts, index: int) -> None:
         """Count a verdict from a batch whose signature has been verified with the voter's key."""
@@ -136,13 +145,35 @@ class VerdictCollector:
 
     @property
     def is_allowed(self) -> bool:
-        """Whether a commit quorum has allowed the call."""
-        return self._allow_count >= self._quorum
+        """Whether a commit quorum has allowed the call, or has charged it to its limits."""
+        return self._allow_count >= self._quorum or self.charged is not None
 
     @property
-    def is_automatic(self) -> bool:
-        """Whether a commit quorum has no objection, but a limit requires a decision in the audit log."""
-        return self._unopposed_count >= self._quorum and self.outcome is VerdictValue.LIMITED
+    def is_unopposed(self) -> bool:
+        """Whether a commit quorum has no objection. The voters may still differ in their limits or their epochs."""
+        return self._unopposed_count >= self._quorum
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the call only has to fit its limits, and a commit quorum agrees on its charges."""
+        return not self.is_allowed and bool(self._limited_voters())
+
+    def _limited_voters(self) -> Collection[str]:
+        """Return a commit quorum whose verdicts the ledger would accept for a charge, or no voters."""
+        if not self.is_unopposed:
+            return ()
+        by_epoch = defaultdict[int, dict[str, PermitVerdict]](dict)
+        for voter, (batch, index) in self._verdicts.items():
+            if is_unopposed((verdict := batch.verdicts[index]).value, verdict.shadow):
+                by_epoch[verdict.epoch][voter] = verdict
+        verdicts = agreeing(max(by_epoch.values(), key=len), self.voters.max_faulty)
+        return verdicts if len(verdicts) >= self._quorum and any(item.charges for item in verdicts.values()) else ()
+
+    def _review_voters(self) -> Collection[str]:
+        """Return the voters whose verdicts a proposal would carry, or no voters if none of them objects."""
+        carried = {voter: batch.verdicts[index] for voter, (batch, index) in self._verdicts.items()}
+        verdicts = agreeing(carried, self.voters.max_faulty)
+        return () if all(is_unopposed(item.value, item.shadow) for item in verdicts.values()) else verdicts
 
     @property
     def is_shadow(self) -> bool:
@@ -156,15 +187,15 @@ class VerdictCollector:
         The outcome is `DENY` only if the denials alone rule out a quorum, which takes at least one correct voter. If
         the quorum is missed for any other reason, the outcome is `ERROR`.
         """
-        return verdict_from_counts(
-            self._allow_count,
-            self._unopposed_count,
-            len(self._verdicts),
-            len(self._denials),
-            len(self.missing),
-            self.voters.n,
-            self._quorum,
-        )
+        if self.is_allowed:
+            return _ALLOW
+        if self.is_limited:
+            return VerdictValue.LIMITED
+        # A missing verdict can complete a quorum without objection, and can support the charges of another verdict.
+        unopposed = min(max(self._allow_count, self._unopposed_count), self._quorum - 1)
+        accepted = len(self._verdicts if self.missing else self._review_voters())
+        counts = unopposed, accepted, len(self._denials), len(self.missing)
+        return verdict_from_counts(*counts, self.voters.n, self._quorum)
 
     @property
     def reasons(self) -> dict[str, str]:
@@ -181,21 +212,28 @@ class VerdictCollector:
             AlreadyResumedError: The call was approved for another replica.
         """
         request = self.request
-        if self.is_allowed or self.outcome in CARRIED_VALUES:
-            proofs = {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()}
-            if self.is_allowed:  # This permit goes to the caller, which must not see excerpts.
-                return Permit(request, proofs)
+        outcome = self.outcome
+        if outcome is _ALLOW:  # This permit goes to the caller, which must not see excerpts.
+            return self.charged or Permit(request, self._proofs(self._verdicts))
+        if outcome is VerdictValue.LIMITED:
+            return Permit(request, self._proofs(self._limited_voters()))
+        if outcome is _REVIEW:
+            proofs = self._proofs(self._review_voters())
             excerpts = (excerpt for batch, _ in self._verdicts.values() for excerpt in batch.excerpts)
             signed = (proof.verdict.excerpt for proof in proofs.values())
-            review_key = "" if self.is_automatic else self._review_key
-            return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts), review_key=review_key)
+            return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts), review_key=self._review_key)
         # The model reads the message, and an unreachable node is not why a call is denied or invalid.
-        if self.outcome == _DENY:
+        if outcome is _DENY:
             raise self._error(self._kind_of_denial(), self._denials)
         if len(self._invalid) > self.voters.n - self._quorum:
             raise self._error(InvalidToolCallError, self._invalid)
         failures = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
+        if len(self._verdicts) >= self._quorum:
+            failures |= dict.fromkeys(self._verdicts, "the voters have different limits for the call; run acp doctor")
         raise self._error(PermitUnavailableError, failures)
+
+    def _proofs(self, voters: Iterable[str]) -> dict[str, VerdictProof]:
+        return {voter: self._verdicts[voter][0].proof(self._verdicts[voter][1]) for voter in voters}
 
     def _kind_of_denial(self) -> type[PermitError]:
         """Return the class of the error. A model must not hear of another replica's call, which it would repeat."""
@@ -229,7 +267,7 @@ class PendingCalls:
         """Start collecting the voters' verdicts on a permit request.
 
         `settled` is called once, when every voter has responded or failed, or outside shadow mode when a quorum has
-        allowed the call.
+        allowed the call or agrees on its charges.
         """
         self._calls[collector.request.digest] = collector, settled
 
@@ -272,11 +310,11 @@ class PendingCalls:
     def _settle(self, digest: str) -> None:
         collector, settled = self._calls[digest]
         # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
-        # An automatic call needs their verdicts in case a voter of the quorum never votes.
         # In shadow mode every call waits for them, so that the slowest voter also evaluates and records the call.
-        if not collector.missing or (collector.is_allowed and not collector.is_shadow):
+        is_permitted = collector.is_allowed or collector.is_limited
+        if not collector.missing or (is_permitted and not collector.is_shadow):
             del self._calls[digest]
-            if collector.is_allowed or collector.is_automatic:
+            if is_permitted:
                 self.outvoted.allowed(collector.request, collector.missing)
                 for voter, verdict in collector.objections.items():
                     self.outvoted.add(voter, verdict)

@@ -5,7 +5,7 @@ Every request to the sidecar goes through `PermitEnforcer`. A call has one life 
 ```text
 requested ─┬─ allowed
            ├─ denied
-           ├─ automatic ─── allowed, or requested again
+           ├─ limited ─── charged and allowed, or evaluated again
            └─ pending ─┬─ approved ── redeemed
                        ├─ rejected
                        ├─ withdrawn
@@ -70,7 +70,7 @@ from replication.errors import (
 from replication.gate.gate import Gate, GateResult
 from replication.permits.agent_policy import request_policy
 from replication.permits.approvals import Approvals, Review
-from replication.permits.automatic import MAX_ATTEMPTS, AutomaticCalls, LostRaceError
+from replication.permits.charging import Charging
 from replication.permits.collector import VerdictCollector
 from replication.permits.pending import PendingCallFeed
 from replication.permits.redemption import check_permit, newest_hold_height
@@ -89,6 +89,7 @@ from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     Permit,
     PermitRequest,
+    VerdictValue,
     mask_request,
     read_envelope,
     summarize_reasons,
@@ -98,6 +99,9 @@ from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON, Claim, Ta
 from replication.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
+
+MAX_EVALUATIONS: Final = 3
+"""The number of times that the voters give verdicts on a request that the ledger does not charge."""
 
 POLL_SECONDS: Final = 1.0
 """The longest interval between two checks of a pending call's agent."""
@@ -168,7 +172,7 @@ class PermitEnforcer:
         self._cluster = gate.genesis.cluster
         self.transport = PermitTransport(self._connections, self._cluster)
         self._approvals = Approvals(self._connections, gate.genesis)
-        self._automatic = AutomaticCalls(self._approvals)
+        self._charging = Charging(self._approvals)
         self._store = self._open_store(directory)
         self._replica = self._store.replica_id() if is_replica else ""
         self.pending = PendingCallFeed(self, self._store, console)
@@ -196,7 +200,7 @@ class PermitEnforcer:
         await self.pending.close()
         if self._replica:
             await self._withdraw_all()
-        tasks = [*self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
+        tasks = [*self._lookups.values(), *self._withdrawals]
         for task in tasks:
             task.cancel()
         self.transport.close()
@@ -247,14 +251,6 @@ class PermitEnforcer:
             PermitError: The call must not run.
         """
         deadline = asyncio.get_running_loop().time() + wait_seconds
-        for _ in range(MAX_ATTEMPTS):
-            try:
-                return await self._attempt(call, deadline, on_pending)
-            except LostRaceError as error:
-                review = error.review
-        raise _undecided_error(call, review)
-
-    async def _attempt(self, call: ToolCall, deadline: float, on_pending: Callable[[], None]) -> Permit:
         is_waiting = deadline > asyncio.get_running_loop().time()
         with _failing_closed(call):
             while True:
@@ -266,8 +262,6 @@ class PermitEnforcer:
                 if stored is None or stored.state is CallState.FINISHED:
                     evaluation = await self.evaluate(call, stored.proposal_id if stored else "")
                     permit = self.finish(evaluation)
-                    if permit is None and evaluation.collector.is_automatic:
-                        permit = await self._decide_automatically(evaluation)
                     if permit is not None:
                         if stored is not None:
                             await self._end_step(call, stored)
@@ -319,18 +313,34 @@ class PermitEnforcer:
     # ------------------------------------------------------------------------------------------------------ evaluation
 
     async def evaluate(self, call: ToolCall, previous: str = "") -> Evaluation:
-        """Send a call to the voters as a new request, and collect their verdicts.
+        """Send a call to the voters as a new request, collect their verdicts, and have it charged if it is limited.
 
         Args:
             call: The tool call.
             previous: The proposal ID of an earlier, identical call.
 
         Raises:
-            PermitError: The call is invalid, or the gate blocks the agent.
+            PermitError: The call is invalid, the gate blocks the agent, or the ledger neither charges nor denies it.
         """
         evaluation = self._new_evaluation(call, previous)
-        await self.transport.collect(evaluation.collector)
-        return evaluation
+        for _ in range(MAX_EVALUATIONS):
+            collector = evaluation.collector
+            await self.transport.collect(collector)
+            review = Review(Decision.NO_QUORUM)
+            if collector.is_limited:
+                review = await self._charging.submit(collector.permit(), collector.voters)
+                collector.charged = review.permit
+            if not collector.is_unopposed or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW):
+                return evaluation
+            # New verdicts deny a call that has lost a race for a limit. A new request could be charged a second time.
+            is_fresh = host_time_ms() < collector.request.requested_ms + collector.voters.rules.max_clock_skew_ms
+            if not (is_fresh and review.has_ended):
+                break
+            self._require_running(call)
+            evaluation = evaluation._replace(collector=collector.restarted(self.gate.voters()))
+        if collector.is_limited:
+            raise _undecided_error(call, review)
+        return evaluation._replace(collector=collector)
 
     def finish(self, evaluation: Evaluation) -> Permit | None:
         """Return the permit once the verdicts are collected, or None if `admit` must continue with the call.
@@ -345,23 +355,6 @@ class PermitEnforcer:
             raise _error(PermitUnavailableError, call, "the verdicts have expired")
         is_current = newest_hold_height(self._require_running(call)) <= collector.newest_hold_height
         return permit if is_current and collector.is_allowed else None
-
-    async def _decide_automatically(self, evaluation: Evaluation) -> Permit:
-        """Return the permit for a call that only has to fit its limits, or raise `PermitError` or `LostRaceError`."""
-        call, collector, withdrawal_key = evaluation
-        review = await self._automatic.decide(collector.permit(), withdrawal_key, collector.voters)
-        status = self._require_running(call)
-        if review.permit is not None:
-            try:
-                check_permit(review.permit, self.gate.genesis, self.gate.voters(), status, host_time_ms())
-            except VerificationError as error:  # For example, a restriction is newer than the verdicts.
-                raise LostRaceError(replace(review, reasons={self._name: str(error)})) from error
-            return review.permit
-        if not review.has_ended:  # A second proposal could count the call twice.
-            raise _undecided_error(call, review)
-        if review.decision is Decision.REJECTED and not review.lost_race:
-            raise _rejection_error(call, review.proposal_id, review.reasons, self.gate.voters().max_faulty)
-        raise LostRaceError(review)
 
     def _may_be_stored(self, call: ToolCall) -> bool:
         return call.is_resumable and self._store.may_contain(call.key)
@@ -528,14 +521,11 @@ class PermitEnforcer:
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it.
 
-        If the end of a grant has canceled the review, nothing is raised, and the call gets new verdicts.
+        If an ended grant or a full limit has canceled the review, nothing is raised, and the call gets new verdicts.
         """
-        if review.cause is TallyCause.GRANT_ENDED:
+        if review.cause in (TallyCause.GRANT_ENDED, TallyCause.LIMIT):
             await self.in_store(self._store.finish, stored)
             return
-        if review.lost_race:
-            await self.in_store(self._store.finish, stored)
-            raise LostRaceError(review)
         if review.decision is Decision.REJECTED:
             await self.in_store(self._store.finish, stored, review.reasons)
             raise _rejection_error(call, stored.proposal_id, review.reasons, self.gate.voters().max_faulty)
@@ -683,9 +673,9 @@ def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> Permi
 
 
 def _undecided_error(call: ToolCall, review: Review) -> PermitError:
-    causes = summarize_reasons(review.reasons) or "no decision arrived in time"
+    causes = summarize_reasons(review.reasons) or "no block was committed in time"
     detail = f"the voters could not count the call toward its limits ({causes}). Try again"
-    return _error(PermitUnavailableError, call, detail, review.reasons, review.proposal_id)
+    return _error(PermitUnavailableError, call, detail, review.reasons)
 
 
 def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str], max_faulty: int) -> PermitError:

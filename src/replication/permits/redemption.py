@@ -41,7 +41,7 @@ def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateRe
     require(now_ms <= expires_ms, "the permit has expired")
     if hold_height := newest_hold_height(status):
         current = {voter: proof for voter, proof in permit.verdicts.items() if proof.verdict.height >= hold_height}
-        values = CARRIED_VALUES if permit.certificate else (VerdictValue.ALLOW,)
+        values = CARRIED_VALUES if permit.certificate or permit.charge_proof else (VerdictValue.ALLOW,)
         try:
             check_verdicts(structs.replace(permit, verdicts=current), genesis.cluster, voters, values)
         except VerificationError as error:

@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Final
 
 from replication.policy.checks.findings import Finding
-from replication.schema.records import Passage
+from replication.schema.records import Charge, Passage
 
 DENY_CACHE_SECONDS: Final = 60
 
@@ -67,9 +67,8 @@ class Evaluation:
         rules: The location of each rule that matched, as `FILE:LINE`.
         diagnostics: What could not be evaluated.
         deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
-        is_limited: Whether a limit covers the tool call. Only `LimitCounter.apply` sets this and `is_excess`.
-        is_excess: Whether the tool call goes to review although it exceeds a limit.
-        exceeds_limit: Whether a limit causes the denial or the review. Only the node sets this, and never a policy.
+        charges: What the tool call adds to each limit. Only `Limits.apply` sets this and `excess`, and never a policy.
+        excess: The positions, among the limits that cover the tool call, of those that the call does not fit.
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
@@ -84,9 +83,8 @@ class Evaluation:
     rules: tuple[str, ...] = ()
     diagnostics: tuple[Diagnostic, ...] = ()
     deny_cache_seconds: int = DENY_CACHE_SECONDS
-    is_limited: bool = field(default=False, kw_only=True)
-    is_excess: bool = field(default=False, kw_only=True)
-    exceeds_limit: bool = field(default=False, kw_only=True)
+    charges: tuple[Charge, ...] = field(default=(), kw_only=True)
+    excess: tuple[int, ...] = field(default=(), kw_only=True)
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)
     grants: tuple[int, ...] = ()

@@ -11,7 +11,6 @@ A change is the evidence of a `governance` proposal, and takes effect when a com
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from fractions import Fraction
 from functools import cached_property
 from typing import Final
 
@@ -181,19 +180,6 @@ class Epoch:
     def voting(self) -> VotingRules:
         """The voting rules in the form that `consensus.rules` uses to count votes."""
         return self.rules.voting
-
-    @cached_property
-    def for_automatic_calls(self) -> Epoch:
-        """This epoch with the weights and the rules under which any commit quorum approves a call, as in a permit.
-
-        Otherwise a group that the voting rules require would have to approve every call within a limit.
-        """
-        rules = ClusterRules(
-            quorum_fraction=Fraction(1, 2),
-            supermajority_threshold=Fraction(2, 3),
-            audit_log_mib=self.rules.audit_log_mib,
-        )
-        return replace(self, rules=rules, voters=tuple(replace(voter, weight=1) for voter in self.voters))
 
     def poll(self, action: str, target: str, proposer: str, rules: ClusterRules | None = None) -> Poll:
         """Return an empty vote counter (`Poll`) for a new proposal.

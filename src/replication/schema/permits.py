@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, TypeVar, cast
 
 from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 
@@ -52,6 +52,9 @@ from replication.schema.records import (
     MAX_REASON,
     CarriedValue,
     CarriedVerdict,
+    Charge,
+    ChargeIndexes,
+    Charges,
     Claim,
     Excerpt,
     ExcerptDigest,
@@ -65,6 +68,7 @@ from replication.schema.records import (
     TranscriptHead,
     VerdictCode,
     WithdrawalHash,
+    is_unopposed,
 )
 from replication.schema.secrets import find_secrets, mask_json, unmask_json
 
@@ -94,7 +98,7 @@ class VerdictValue(StrEnum):
     ALLOW = "allow"
     """The tool call may run."""
     LIMITED = "limited"
-    """Nothing objects, but a limit covers the tool call. The verdict admits a proposal, and never forms a permit."""
+    """Nothing objects, but a limit covers the tool call. The call may run once the ledger has charged it."""
     DENY = "deny"
     """The tool call must not run."""
     REVIEW = "review"
@@ -112,12 +116,16 @@ SHOWN_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIE
 """The values that `VerdictValue.shown` can have."""
 
 CARRIED_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.LIMITED, VerdictValue.REVIEW)
-"""The values of the verdicts that admit a call's proposal."""
+"""The values of the verdicts that a command can carry."""
 
 VERDICT_RANKS: Final = {
-    value: rank for rank, value in enumerate((*CARRIED_VALUES, VerdictValue.DENY, VerdictValue.ERROR))
+    VerdictValue(value): rank for rank, value in enumerate(("allow", "review", "deny", "limited", "error"))
 }
-"""The order of the values, from the most permissive."""
+"""The order in which one voter's verdicts on a request that was sent several times decide the call.
+
+The most permissive verdict comes first, because the enforcement point can use any of them. `limited` is the exception:
+an enforcement point sends a request again if the ledger has refused to charge it, and the voter then objects.
+"""
 
 
 def withdrawal_hash(key: str) -> str:
@@ -327,7 +335,8 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         excerpt: The digest of the `Excerpt` that explains an objection, or an empty string.
         shadow: In shadow mode, the value that the voter would have signed otherwise. `reason` and `excerpt` then
             explain that value. It is None outside shadow mode, and for a call that a hold denies.
-        excess: Whether a `review` verdict tells the approvers that the call exceeds a limit.
+        excess: The positions in `charges` of the limits that the call exceeds, of which a `review` verdict warns.
+        charges: What the call adds to each limit, if the verdict is `limited` or `review` outside shadow mode.
         grants: The proposal numbers of the grants that gave a value of the call its origin.
         code: What caused the verdict, or in shadow mode the `shadow` value. `reason` says the same for people.
     """
@@ -344,9 +353,10 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     height: Number = 0
     excerpt: ExcerptDigest = ""
     shadow: VerdictValue | None = None
-    excess: bool = False
+    excess: ChargeIndexes = ()
     grants: GrantNumbers = ()
     code: VerdictCode = VerdictCode.POLICY
+    charges: Charges = ()
 
     @classmethod
     def to(
@@ -360,8 +370,9 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         position: tuple[int, int] = (0, 0),
         excerpt: Excerpt | None = None,
         shadow: VerdictValue | None = None,
-        excess: bool = False,
+        excess: tuple[int, ...] = (),
         grants: tuple[int, ...] = (),
+        charges: tuple[Charge, ...] = (),
     ) -> PermitVerdict:
         """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters.
 
@@ -369,7 +380,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         """
         digest = "" if excerpt is None else excerpt.digest
         reason = reason[:MAX_REASON]
-        return cls(number, *request.subject, value, reason, *position, digest, shadow, excess, grants, code)
+        return cls(number, *request.subject, value, reason, *position, digest, shadow, excess, grants, code, charges)
 
     @property
     def effect(self) -> VerdictValue:
@@ -385,10 +396,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
     @property
     def precedence(self) -> tuple[int, int]:
-        """The key that sorts one voter's verdicts on a request that was sent several times.
-
-        The most permissive verdict comes first, because the enforcement point can put any of them into a permit.
-        """
+        """The key that sorts one voter's verdicts on a request that was sent several times. See `VERDICT_RANKS`."""
         return VERDICT_RANKS[self.value], self.number
 
     @property
@@ -440,24 +448,33 @@ def select_excerpts(
     return tuple(selected)
 
 
+_Verdict = TypeVar("_Verdict", PermitVerdict, CarriedVerdict)
+
+
+def agreeing(verdicts: Mapping[str, _Verdict], max_faulty: int) -> dict[str, _Verdict]:
+    """Return the largest subset of verdicts, by voter, in which each charge appears in more than `max_faulty` verdicts.
+
+    Only such a set can be submitted. No faulty voter can then invent a charge. If the ledger ignored a charge with
+    fewer signers instead, a call would be free while the correct voters have different versions of a limit.
+    """
+    signers = Counter(charge for verdict in verdicts.values() for charge in set(verdict.charges))
+    kept = {voter: item for voter, item in verdicts.items() if all(signers[each] > max_faulty for each in item.charges)}
+    return kept if len(kept) == len(verdicts) else agreeing(kept, max_faulty)
+
+
 def combined_verdict(values: Iterable[VerdictValue], voter_count: int, quorum: int) -> VerdictValue | None:
-    """Return the cluster's decision on a call from one value for each voter, or None if missing values could matter."""
+    """Return the cluster's decision on a call from each voter's shown value, or None if missing values could matter."""
     counts = Counter(values)
     allowed = counts[VerdictValue.ALLOW]
-    unopposed = allowed + counts[VerdictValue.LIMITED]
-    accepted = unopposed + counts[VerdictValue.REVIEW]
+    accepted = allowed + counts[VerdictValue.REVIEW]
     missing = voter_count - counts.total()
-    return verdict_from_counts(allowed, unopposed, accepted, counts[VerdictValue.DENY], missing, voter_count, quorum)
+    return verdict_from_counts(allowed, accepted, counts[VerdictValue.DENY], missing, voter_count, quorum)
 
 
 def verdict_from_counts(
-    allowed: int, unopposed: int, accepted: int, denied: int, missing: int, voter_count: int, quorum: int
+    allowed: int, accepted: int, denied: int, missing: int, voter_count: int, quorum: int
 ) -> VerdictValue | None:
-    """Apply the quorum rule of permits.
-
-    `unopposed` counts the `allow` and the `limited` verdicts, except those whose objection shadow mode waived.
-    `accepted` counts all `allow`, `limited` and `review` verdicts.
-    """
+    """Apply the quorum rule of permits. `accepted` counts the allowing verdicts together with the `review` verdicts."""
     tolerated = voter_count - quorum
     if allowed >= quorum:
         return VerdictValue.ALLOW
@@ -465,11 +482,9 @@ def verdict_from_counts(
         return VerdictValue.DENY
     if accepted + missing < quorum:
         return VerdictValue.ERROR if denied + missing <= tolerated else None
-    # Wait while a quorum could still give a more permissive verdict. Otherwise one fast Byzantine voter could send
-    # every call to the audit log or to the approvers.
-    if unopposed >= quorum > allowed + missing:
-        return VerdictValue.LIMITED
-    return VerdictValue.REVIEW if accepted >= quorum > max(allowed, unopposed) + missing else None
+    # Wait while a quorum could still allow the call. Otherwise one fast Byzantine voter could send every call to the
+    # approvers.
+    return VerdictValue.REVIEW if accepted >= quorum > allowed + missing else None
 
 
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
@@ -516,7 +531,7 @@ class VerdictProof(CanonicalStruct, frozen=True):
 
 
 def carry(proof: VerdictProof) -> CarriedVerdict | None:
-    """Return a verdict in the form that a proposal carries, or None if no proposal can carry it."""
+    """Return a verdict in the form that a command carries, or None if no command can carry it."""
     verdict = proof.verdict
     if verdict.value not in CARRIED_VALUES or len(proof.path) > MAX_BATCH_PATH:
         return None
@@ -535,6 +550,7 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         verdict.excess,
         verdict.grants,
         verdict.code,
+        verdict.charges,
     )
 
 
@@ -544,6 +560,13 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
     A restored verdict verifies only if it names the proposal's request ID, enforcement point, agent, tool and time.
     """
     subject = proposal.request_id, proposal.requested_by, proposal.target, call.tool, call.requested_ms
+    return restore_proofs(subject, call.verdicts)
+
+
+def restore_proofs(
+    subject: tuple[str, str, str, str, int], verdicts: Mapping[str, CarriedVerdict]
+) -> dict[str, VerdictProof]:
+    """Restore carried verdicts on the request with a `PermitRequest.subject`, by voter."""
     return {
         voter: VerdictProof(
             PermitVerdict(
@@ -558,13 +581,14 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
                 carried.excess,
                 carried.grants,
                 carried.code,
+                carried.charges,
             ),
             carried.index,
             carried.size,
             carried.path,
             carried.signature,
         )
-        for voter, carried in call.verdicts.items()
+        for voter, carried in verdicts.items()
     }
 
 
@@ -656,7 +680,8 @@ class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
 class Permit(TaggedStruct, frozen=True, tag="permit"):
     """A quorum's signed approval of one tool call.
 
-    A permit is valid if a commit quorum of its verdicts is "allow", or if its decision certificate approves the call.
+    A permit is valid if a commit quorum of its verdicts is "allow", if the ledger has charged the call to its limits,
+    or if its decision certificate approves the call.
 
     Attributes:
         request: The permit request, which names the agent, the tool and the arguments.
@@ -664,6 +689,7 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
         certificate: The text of the decision certificate if the call had a proposal, otherwise "".
         excerpts: The excerpts that the verdicts sign, while the call waits for approvers. A valid permit has none.
         review_key: The preimage of the request's `review` while the call waits for approvers, otherwise "".
+        charge_proof: The proof of the call's `charge` audit entry (`verify.permits.RootProof`) as text, or "".
     """
 
     request: PermitRequest
@@ -671,6 +697,15 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
     certificate: str = ""
     excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_VOTERS)] = ()
     review_key: ReviewKey = ""
+    charge_proof: str = ""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether no verdict objects, and the call only has to fit its limits."""
+        verdicts = [proof.verdict for proof in self.verdicts.values()]
+        return any(item.charges for item in verdicts) and all(
+            is_unopposed(item.value, item.shadow) for item in verdicts
+        )
 
     @property
     def arguments(self) -> dict[str, Any]:

@@ -374,8 +374,68 @@ class VerdictCode(StrEnum):
     """The policy raised an exception, crashed, timed out or could not reach its server."""
 
 
+AMOUNT_PLACES: Final = 18
+AMOUNT_UNIT: Final[int] = 10**AMOUNT_PLACES
+"""Amounts are summed as integers, of which this many make one. That makes sums exact and bounds their size."""
+
+MAX_CHARGES: Final = 16
+"""The maximum number of limits that cover one tool call."""
+
+_Amount = Annotated[str, Meta(pattern=r"\A(0|[1-9][0-9]{0,18})(\.[0-9]{0,17}[1-9])?\Z")]
+
+
+def format_amount(units: int) -> str:
+    """Return an amount in units of 1 / `AMOUNT_UNIT` as an exact decimal number without an exponent."""
+    whole, fraction = divmod(units, AMOUNT_UNIT)
+    return f"{whole}.{fraction:0{AMOUNT_PLACES}}".rstrip("0").rstrip(".")
+
+
+def _units_of(amount: str) -> int:
+    whole, _, fraction = amount.partition(".")
+    return int(whole + fraction.ljust(AMOUNT_PLACES, "0"))
+
+
+class Charge(CanonicalStruct, frozen=True, order=True):
+    """What one tool call adds to one limit, according to a voter's policy file (PROTOCOL.md §17.9).
+
+    Attributes:
+        limit: The limit's ID, which is a digest of what the limit counts.
+        window_ms: The time for which the amount counts.
+        amount: The amount as a decimal number. It is 1 if the limit counts calls.
+        max: The greatest total.
+        per: The digest of the call's value of `per`, or an empty string if the limit has no `per`.
+        exceeded: "review" if approvers can exceed `max`, otherwise "deny".
+    """
+
+    limit: Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    window_ms: Annotated[int, Meta(ge=1, le=2**40)]
+    amount: _Amount
+    max: _Amount
+    per: ExcerptDigest = ""
+    exceeded: Literal["deny", "review"] = "deny"
+
+    @property
+    def key(self) -> str:
+        """The name of the total. Charges that differ only in `max` or `exceeded` share it."""
+        return f"{self.limit} {self.window_ms} {self.per}"
+
+    @property
+    def units(self) -> int:
+        """`amount` in units of 1 / `AMOUNT_UNIT`."""
+        return _units_of(self.amount)
+
+    @property
+    def max_units(self) -> int:
+        """`max` in units of 1 / `AMOUNT_UNIT`."""
+        return _units_of(self.max)
+
+
+Charges = Annotated[tuple[Charge, ...], Meta(max_length=MAX_CHARGES)]
+ChargeIndexes = Annotated[tuple[Annotated[int, Meta(ge=0, lt=MAX_CHARGES)], ...], Meta(max_length=MAX_CHARGES)]
+
+
 class CarriedVerdict(CanonicalStruct, frozen=True):
-    """A voter's signed verdict inside a proposal, without the fields that the proposal already contains.
+    """A voter's signed verdict inside a command, without the fields that the command already contains.
 
     `schema.permits.carried_proofs` restores the `VerdictProof`.
     """
@@ -391,9 +451,10 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     signature: Signature
     excerpt: ExcerptDigest = ""
     shadow: Literal["allow", "limited", "deny", "review", "error"] | None = None
-    excess: bool = False
+    excess: ChargeIndexes = ()
     grants: GrantNumbers = ()
     code: VerdictCode = VerdictCode.POLICY
+    charges: Charges = ()
 
 
 class Claim(CanonicalStruct, frozen=True):
@@ -445,13 +506,6 @@ class PendingCall(CanonicalStruct, frozen=True):
         counts = Counter(number for verdict in self.verdicts.values() for number in set(verdict.grants))
         return {number for number, count in counts.items() if 2 * count >= len(self.verdicts)}
 
-    @property
-    def is_automatic(self) -> bool:
-        """Whether the call has a proposal only because a limit covers it, so that it needs no approver."""
-        verdicts = self.verdicts.values()
-        is_limited = any(verdict.value == "limited" for verdict in verdicts)
-        return is_limited and all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts)
-
 
 class Proposal(Leaf, frozen=True, tag="proposal"):
     """A voter's request that the cluster decide on an action.
@@ -492,14 +546,9 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         return self.leaf.hex()
 
     @cached
-    def is_automatic_call(self) -> bool:
-        """Whether the proposal is a tool call that needs no approver. See `PendingCall.is_automatic`."""
-        return self.call is not None and self.call.is_automatic
-
-    @cached
     def claim(self) -> Claim | None:
-        """The claim of a call in review, within its enforcement point. An automatic call is never resumed."""
-        if self.call is None or self.call.claim is None or self.is_automatic_call:
+        """The claim of a call in review, within its enforcement point."""
+        if self.call is None or self.call.claim is None:
             return None
         return self.call.claim.within(self.requested_by)
 
@@ -757,6 +806,26 @@ class Receipt(Record, frozen=True, tag="receipt"):
     requested_by: RequestedBy = ""
 
 
+class ChargeRequest(Record, frozen=True, tag="chargerequest"):
+    """A voter's request to add a call to the totals of its limits. The signature does not endorse the call.
+
+    `request` is the digest of the permit request, and the fields other than `verdicts` are those of that request.
+    """
+
+    request: Digest
+    enforcer: Name
+    agent: Annotated[str, Meta(max_length=256)]
+    tool: Tool
+    requested_ms: Annotated[int, Meta(ge=0, le=2**47)]
+    verdicts: Annotated[dict[Name, CarriedVerdict], Meta(max_length=MAX_VOTERS)]
+    fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
+
+    @property
+    def subject(self) -> tuple[str, str, str, str, int]:
+        """The fields that identify the permit request, as in a verdict."""
+        return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
+
+
 class Rejoin(Record, frozen=True, tag="rejoin"):
     """A request to join the cluster, signed by a pending voter or by a voter that lost its disk.
 
@@ -917,6 +986,7 @@ Signable = (
     | Close
     | Revoke
     | Receipt
+    | ChargeRequest
     | Relay
     | VerdictRoot
     | Rejoin
@@ -1067,7 +1137,11 @@ class SignedBallot(_SignedItems, frozen=True, tag="signedballot"):
         return self.votes
 
 
-Ordered = SignedBatch | SignedBallot | Signed[Close | Revoke | Receipt | Relay | VerdictRoot | Rejoin | NewView]
+Ordered = (
+    SignedBatch
+    | SignedBallot
+    | Signed[Close | Revoke | Receipt | ChargeRequest | Relay | VerdictRoot | Rejoin | NewView]
+)
 """The commands that a block can hold, apart from `Equivocation`."""
 
 
@@ -1168,6 +1242,8 @@ class AuditEventType(StrEnum):
     """An approver or a voter revoked a grant."""
     VERDICTS = "verdicts"
     """A voter committed the Merkle root of a segment of its permit verdict log."""
+    CHARGE = "charge"
+    """A tool call without objections fit its limits, and was added to their totals."""
     CLOCK = "clock"
     """An approved clock repair set block time to the voters' clocks."""
 
@@ -1193,6 +1269,8 @@ class TallyCause(StrEnum):
     """An approved quarantine or terminate closed the pending call. The decision is `no_quorum`."""
     GRANT_ENDED = "grant_ended"
     """A grant on which the pending call rested was revoked or has expired. The decision is `no_quorum`."""
+    LIMIT = "limit"
+    """The votes approved the pending call, but it no longer fit its limits. The decision is `no_quorum`."""
     CLOCK_REPAIR = "clock_repair"
     """A clock repair ended all open proposals. The decision is `no_quorum`."""
 
@@ -1280,6 +1358,22 @@ class ApprovedChange(TaggedStruct, frozen=True, tag="approvedchange"):
     change: Raw
 
 
+class ChargedCall(TaggedStruct, frozen=True, tag="chargedcall"):
+    """The data of a `charge` audit entry: a `ChargeRequest` with its distinct charges in place of its verdicts.
+
+    `length` is the size in bytes of that command, which the block stores.
+    """
+
+    request: Digest
+    enforcer: Name
+    agent: str
+    tool: Tool
+    requested_ms: Number
+    charges: tuple[Charge, ...]
+    length: Number
+    fixed_parts: Number = 1
+
+
 class ClockRepaired(TaggedStruct, frozen=True, tag="clockrepaired"):
     """The data of the first audit entry after a clock repair. The entry's timestamp is the new block time."""
 
@@ -1298,6 +1392,7 @@ Data = (
     | Signed
     | Equivocation
     | ApprovedChange
+    | ChargedCall
     | ClockRepaired
 )
 

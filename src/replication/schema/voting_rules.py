@@ -31,7 +31,6 @@ MAX_PENDING_CALLS: Final = 10_000
 MAX_ATTESTATION_INTERVAL_MS: Final = 10_000
 MAX_AUDIT_LOG_MIB: Final = 2**24
 MAX_EVIDENCE_DAYS: Final = 36_500
-MAX_LIMIT_WINDOW_DAYS: Final = 366
 
 MAX_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
 """The longest time that a proposal can stay open: one week of block time, in milliseconds.
@@ -41,12 +40,6 @@ Without this limit, proposals that get no votes would use up their proposer's qu
 
 MAX_PERMIT_TTL_MS: Final = 600_000
 """The upper bound of the voting rule `permit_ttl_ms`."""
-
-AUTOMATIC_CALL_SLOTS: Final = (1024, 256, 64)
-"""The maximum numbers of open automatic calls in the cluster, of one enforcement point and of one account.
-
-These are not voting rules, because such a call is open for a few blocks, and fills no approver's inbox.
-"""
 
 MIN_GOVERNANCE_WINDOW_MS: Final = 60_000
 """The shortest default window or expiry for governance proposals, in milliseconds.
@@ -117,8 +110,7 @@ class ClusterRules:
     permit_ttl_ms: int = 30_000
     """The time for which a permit is valid after it was requested, in milliseconds (1,000 to 600,000).
 
-    Voters must answer within two thirds of this time. A call within a limit must be decided within this time, and its
-    permit is valid for this time after the decision.
+    Voters must answer within two thirds of this time.
     """
     approved_permit_ttl_ms: int = 3_600_000
     """The time for which a permit granted by approvers is valid after the decision, in milliseconds.
@@ -143,11 +135,6 @@ class ClusterRules:
 
     Evidence that is still needed at that time is erased later. The default is six months.
     """
-    max_limit_window_days: int = 7
-    """The longest window of a limit in days, from 1 to 366, and at most `evidence_retention_days`.
-
-    An archive leaves the calls that were approved within this time on the nodes.
-    """
     protocol_version: int = OLDEST_PROTOCOL_VERSION
     """The protocol version that all voters use, whichever software release they run.
 
@@ -168,7 +155,7 @@ class ClusterRules:
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
-        self._require_retention()
+        _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
         _require_range("protocol_version", self.protocol_version, OLDEST_PROTOCOL_VERSION, 65_535)
         if GRANT in self.approval.actions:
@@ -183,15 +170,6 @@ class ClusterRules:
             raise ValueError(
                 f"max_status_list_age_ms must be at least {least_ms} (four times max_clock_skew_ms); with "
                 f"{self.max_status_list_age_ms}, gates could deny agents while the cluster is healthy"
-            )
-
-    def _require_retention(self) -> None:
-        _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
-        _require_range("max_limit_window_days", self.max_limit_window_days, 1, MAX_LIMIT_WINDOW_DAYS)
-        if self.max_limit_window_days > self.evidence_retention_days:
-            raise ValueError(
-                f"evidence_retention_days is {self.evidence_retention_days}, but limits need the evidence of "
-                f"{self.max_limit_window_days} days. Raise evidence_retention_days, or lower max_limit_window_days"
             )
 
     def _require_pending_calls(self) -> None:
@@ -255,21 +233,12 @@ class ClusterRules:
         return self.default_expiry_ms if override is None else override
 
     @property
-    def max_limit_window_ms(self) -> int:
-        """`max_limit_window_days` in milliseconds."""
-        return self.max_limit_window_days * 24 * 3600 * 1000
-
-    @property
     def call_submission_ms(self) -> int:
         """The time after a permit request for which it can be submitted to approvers, in milliseconds.
 
         This is the voting window of permits, or their lifetime if the window is unlimited.
         """
         return self.window_ms(PERMIT) or self.expiry_ms(PERMIT) or MAX_LIFETIME_MS
-
-    def call_deadlines(self, *, is_automatic: bool) -> tuple[int, int]:
-        """Return the voting window and the expiry that the proposal of a tool call must have, in milliseconds."""
-        return (0, self.permit_ttl_ms) if is_automatic else (self.window_ms(PERMIT), self.expiry_ms(PERMIT))
 
     def require_satisfiable(self, voters: Collection[str], pending_voters: int = 0) -> None:
         """Check that the voting rules cannot lock the cluster out of making decisions.

@@ -98,12 +98,6 @@ class _Builder:
         self._kept: dict[int, str] = {}
         """The part that pays for each kept entry, by sequence number."""
         self._surviving = Counter[str]()
-        self._gap = 0
-        """The audit sequence number of the tally of the newest approved call that no limit can count.
-
-        The call's record is kept. If a longer window or a clock repair later covers the call, the record shows the
-        voter that its totals are incomplete.
-        """
 
     def run(self, counts: Counts) -> Generator[None, None, Checkpoint]:
         state = self._state
@@ -111,7 +105,6 @@ class _Builder:
         for start in range(0, len(text), PART_LENGTH):
             self._add(Section.SNAPSHOT + start, SnapshotPart(text[start : start + PART_LENGTH]))
         yield from self._add_status_list()
-        yield from self._find_gap()
         yield from self._add_records()
         self._keep_open_proposals_and_proofs()
         yield from self._add_blocks()
@@ -135,25 +128,6 @@ class _Builder:
                 self._in_force.add(item.number)
             yield
 
-    def _find_gap(self) -> Steps:
-        state = self._state
-        since_ms = state.time_ms - state.epoch.rules.max_limit_window_ms
-        tally = state.size
-        query = (
-            "SELECT tally, digest FROM proposals INDEXED BY approved_calls "
-            "WHERE approved_ms IS NOT NULL AND tally < ? ORDER BY tally DESC LIMIT 1"
-        )
-        while rows := self._store.query(query, tally):
-            [(tally, digest)] = rows
-            # The time in the index would depend on the clock repairs that this node has seen since the checkpoint.
-            call = self._store.finished_at(digest, state.size)
-            earlier = None if call is None else self._store.record(call.number)
-            is_recent = call is not None and state.corrected_ms(call.decided_ms, tally) >= since_ms
-            if not is_recent or (earlier is not None and not earlier.is_counted):
-                self._gap = tally
-                return
-            yield
-
     def _add_records(self) -> Steps:
         state = self._state
         number = 0
@@ -166,9 +140,7 @@ class _Builder:
             yield
 
     def _needs_record(self, finished: FinishedProposal) -> bool:
-        state = self._state
-        concerns_limits = finished.is_approved_call and finished.tally >= self._gap
-        return finished.number in self._in_force or state.remembers(finished) or concerns_limits
+        return finished.number in self._in_force or self._state.remembers(finished) or self._is_redeemable(finished)
 
     def _add_record(self, finished: FinishedProposal) -> None:
         store = self._store
@@ -176,12 +148,9 @@ class _Builder:
         part = earlier.part if earlier else quotas.pools(quotas.payer(store.proposal_of(finished.entry))[-1])[-1]
         is_needed = finished.number in self._in_force or self._is_redeemable(finished)
         is_kept = is_needed and (earlier is None or earlier.is_kept)
-        is_counted = finished.is_approved_call and finished.tally > self._gap
-        record = ProposalRecord(Raw(encode(finished)), part, is_kept, is_counted)
+        record = ProposalRecord(Raw(encode(finished)), part, is_kept)
         length = self._add(Section.RECORDS + finished.number, record)
         self._surviving[part] += charges.row_bytes(length) + charges.index_bytes(finished.target)
-        if is_counted:
-            self._keep(part, finished.entry)
         if is_kept:
             tally = store.data(finished.tally, Tally)
             self._keep(part, finished.entry, finished.tally)
@@ -323,8 +292,6 @@ def _prune_proposal(store: Store, number: int) -> int:
         return 0
     statement = "DELETE FROM proposals" if record is None else "UPDATE proposals SET archived = 1"
     store.query(f"{statement} WHERE number = ?", number)
-    if record is not None and record.is_counted:
-        return charges.PAGE_BYTES
     evidence = store.disclosures.get(number)
     store.disclosures.erase([number])
     # Count one page for each of the two indexes with random keys, in which deleted rows rarely share a page.

@@ -125,8 +125,6 @@ CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL, reques
 CREATE INDEX by_digest ON proposals (digest);
 CREATE INDEX requests ON proposals (request_id);
 CREATE INDEX by_status ON proposals (status, number);
-CREATE INDEX approved_calls ON proposals (tally) WHERE approved_ms IS NOT NULL;
-CREATE INDEX approved_calls_by_time ON proposals (approved_ms, tally) WHERE approved_ms IS NOT NULL;
 CREATE INDEX approved_claims ON proposals (claim, tally) WHERE approved_ms IS NOT NULL AND claim IS NOT NULL;
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
     item BLOB NOT NULL, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;

@@ -62,7 +62,7 @@ class Disclosures:
         self._connection = connection
         self._guarded = guarded
         self._granted = granted
-        # The first parameter of each query is the cutoff. A limit counts a call from its approval, not its proposal.
+        # The first parameter of each query is the cutoff. A permit needs the evidence of a call after its approval.
         kept = f"approved_ms >= ?1 OR {needed}"
         self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({kept}))"  # noqa: S608  # a constant
 

@@ -8,18 +8,23 @@ The proofs are decision certificates, and proofs that the Merkle root of a voter
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 
 from replication._util.codec import decode, encode
+from replication.crypto.merkle import Tree, leaf_hash
 from replication.schema.records import (
+    Commit,
     CommittedBallot,
     Disclosure,
+    Entry,
     Equivocation,
     InclusionProof,
+    QuorumCertificate,
     SignedBallot,
     Tally,
     Vote,
 )
-from replication.storage.database import Store, merkle_path
+from replication.storage.database import Store
 from replication.storage.state_transfer import state_lines
 from replication.verify.certificate import DecisionCertificate
 from replication.verify.checkpoint import ExportedBlock
@@ -65,18 +70,19 @@ def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProo
 
 
 def root_proof(store: Store, sequence: int) -> RootProof | None:
-    """Return the proof that the audit log contains the Merkle root of a group of verdicts.
-
-    `sequence` is the sequence number of the root's audit entry. Return None if this node does not have that entry.
-    """
+    """Return the proof that the audit log contains an entry, or None if this node does not have that entry."""
     if not store.base.size <= sequence < store.state.size:
         return None
     height, index = store.locate(sequence)
-    commit = store.block(height)[1]
+    commit, entries, tree = _provable_block(store, height)
+    path = tuple(node.hex() for node in tree.path(index))
+    return None if commit is None else RootProof(commit, entries[index], index, len(entries), path)
+
+
+@lru_cache(maxsize=2)  # The calls that one block has charged ask for their proofs together.
+def _provable_block(store: Store, height: int) -> tuple[QuorumCertificate[Commit] | None, list[Entry], Tree]:
     entries = store.entries_of(height)
-    if commit is None:
-        return None
-    return RootProof(commit, entries[index], index, len(entries), merkle_path(entries, index))
+    return store.block(height)[1], entries, Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries])
 
 
 def export_lines(store: Store) -> Iterator[bytes]:

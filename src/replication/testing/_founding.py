@@ -17,7 +17,7 @@ from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Voter, prove_possession
 from replication.schema.genesis import Genesis, GenesisDocument
 from replication.schema.status_list import Approver, EnrolledDevice, StatusList
-from replication.schema.voting_rules import MAX_LIMIT_WINDOW_DAYS, ClusterRules
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
 
 VOTER: Final = "node-1"
@@ -71,11 +71,9 @@ def found_cluster(groups: frozenset[str], approver_count: int) -> Founding:
     enrolled = tuple(
         Approver(name, (EnrolledDevice(device.public_key, "test", ()),), 0, 0) for name, device in devices.items()
     )
-    # The user's voting rules are unknown, so these accept every group and every window that a policy file can have.
+    # The user's voting rules are unknown, so these accept every group that a policy file can have.
     rules = ClusterRules(
         approval=ApprovalRules(groups=dict.fromkeys(sorted(groups), frozenset(APPROVER + name for name in devices))),
-        max_limit_window_days=MAX_LIMIT_WINDOW_DAYS,
-        evidence_retention_days=MAX_LIMIT_WINDOW_DAYS,
     )
     document = _DocumentWithApprovers("test", 0, nonce, (voter,), rules, "", enrolled=enrolled)
     genesis = Genesis(document, encode(document))

@@ -241,9 +241,7 @@ def _decision_subject(decision: VerifiedDecision, genesis: Genesis) -> Event:
     call = decision.proposal.call
     if call is not None:
         title = f"allow {render_call(call.tool, None)} {approval_extent(call.tool)} for {render_agent(report.target)}"
-        attributes = _classification(
-            _API_ACTIVITY, _OTHER, "Tool Call Limit" if call.is_automatic else "Tool Call Review"
-        )
+        attributes = _classification(_API_ACTIVITY, _OTHER, "Tool Call Review")
         attributes |= _call_attributes(report.target, call.tool, report.requested_by, report.request_id)
     else:
         change = report.evidence if report.action == GOVERNANCE else None

@@ -813,6 +813,7 @@ class PolicyReload(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     PREVIOUS_DIGEST_FIELD_NUMBER: _builtins.int
+    NEW_LIMITS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The voter ID of the node."""
     previous_digest: _builtins.str
@@ -821,16 +822,21 @@ class PolicyReload(_message.Message):
     def policy(self) -> Global___PolicyInfo:
         """The policy that is now active."""
 
+    @_builtins.property
+    def new_limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the limits that start from zero."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         policy: Global___PolicyInfo | None = ...,
         previous_digest: _builtins.str = ...,
+        new_limits: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "policy", b"policy", "previous_digest", b"previous_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["new_limits", b"new_limits", "node_id", b"node_id", "policy", b"policy", "previous_digest", b"previous_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,6 +104,8 @@ class _TallyCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TallyCause
     """A clock repair ended all open proposals."""
     TALLY_CAUSE_GRANT_ENDED: _TallyCause.ValueType  # 11
     """A grant on which the pending call rested was revoked or has expired."""
+    TALLY_CAUSE_LIMIT: _TallyCause.ValueType  # 12
+    """The votes approved the tool call, but it no longer fit its limits."""
 
 class TallyCause(_TallyCause, metaclass=_TallyCauseEnumTypeWrapper):
     """The reason why voting on a proposal ended."""
@@ -130,6 +132,8 @@ TALLY_CAUSE_CLOCK_REPAIR: TallyCause.ValueType  # 9
 """A clock repair ended all open proposals."""
 TALLY_CAUSE_GRANT_ENDED: TallyCause.ValueType  # 11
 """A grant on which the pending call rested was revoked or has expired."""
+TALLY_CAUSE_LIMIT: TallyCause.ValueType  # 12
+"""The votes approved the tool call, but it no longer fit its limits."""
 Global___TallyCause: _TypeAlias = TallyCause  # noqa: Y015
 
 @_typing.final

@@ -175,9 +175,9 @@ class ApprovalStatus(_message.Message):
     proposal_id: _builtins.str
     """The ID of the proposal, or empty if the call has no proposal."""
     decision: _common_pb2.Decision.ValueType
-    """The result of voting. `DECISION_NO_QUORUM` means that the call was withdrawn, expired or was closed by a hold."""
+    """The result of voting. `DECISION_NO_QUORUM` means that the call ended without a decision."""
     certificate: _builtins.str
-    """The decision certificate, or empty until a proposal has ended."""
+    """The decision certificate, or empty until a proposal has ended. For a charged call, the proof of its audit entry."""
     reason: _builtins.str
     """Why the call ended without a decision, or why a pending call has no proposal yet."""
     deadline_ms: _builtins.int
@@ -722,11 +722,11 @@ class LimitUsage(_message.Message):
     EXCEEDED_FIELD_NUMBER: _builtins.int
     MAX_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
-    RESERVED_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     PER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
+    VALUE_DIGEST_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The policy file and the table, as in `support.toml:refund`, with `#N` if the table has several limits."""
     description: _builtins.str
@@ -736,17 +736,17 @@ class LimitUsage(_message.Message):
     max: _builtins.str
     """The greatest total in a window."""
     used: _builtins.str
-    """The total of the calls that were approved in the window. Approvers can take it above `max`."""
-    reserved: _builtins.str
-    """The total of the open calls that can still be approved within the limit."""
+    """The total of the calls in the window. Approvers can take it above `max`."""
     left: _builtins.str
     """The amount that still fits."""
     per: _builtins.str
     """The expression that divides the limit, if any."""
     value: _builtins.str
-    """The value of `per`, which a caller chose."""
-    problem: _builtins.str
-    """The reason why the node does not know the totals and approves no covered call, if any."""
+    """The value of `per`, which a caller chose. Until the node has seen it, this is `#` and the start of its digest."""
+    value_digest: _builtins.str
+    """The digest under which the ledger counts the value of `per`."""
+    id: _builtins.str
+    """The ID under which the ledger counts the limit."""
     @_builtins.property
     def agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The agents that share the limit. `*` stands for the agents of the default file."""
@@ -760,15 +760,15 @@ class LimitUsage(_message.Message):
         exceeded: _builtins.str = ...,
         max: _builtins.str = ...,
         used: _builtins.str = ...,
-        reserved: _builtins.str = ...,
         left: _builtins.str = ...,
         per: _builtins.str = ...,
         value: _builtins.str = ...,
-        problem: _builtins.str = ...,
+        value_digest: _builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "description", b"description", "exceeded", b"exceeded", "left", b"left", "max", b"max", "name", b"name", "per", b"per", "problem", b"problem", "reserved", b"reserved", "used", b"used", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "description", b"description", "exceeded", b"exceeded", "id", b"id", "left", b"left", "max", b"max", "name", b"name", "per", b"per", "used", b"used", "value", b"value", "value_digest", b"value_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

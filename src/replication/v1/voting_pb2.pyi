@@ -302,7 +302,6 @@ class ProposalInfo(_message.Message):
     RESTRICTION_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
-    IS_AUTOMATIC_CALL_FIELD_NUMBER: _builtins.int
     IS_STOP_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
@@ -342,8 +341,6 @@ class ProposalInfo(_message.Message):
     """For a proposal with a tool: the number of leading parts of the target that select the policy file."""
     tool: _builtins.str
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
-    is_automatic_call: _builtins.bool
-    """Whether this is a tool call that a limit covers and that needs no approver. Lists of open proposals omit it."""
     is_stop: _builtins.bool
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
     @_builtins.property
@@ -422,12 +419,11 @@ class ProposalInfo(_message.Message):
         restriction: Global___Restriction | None = ...,
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
-        is_automatic_call: _builtins.bool = ...,
         is_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_automatic_call", b"is_automatic_call", "is_stop", b"is_stop", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_stop", b"is_stop", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

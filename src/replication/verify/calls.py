@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from hashlib import sha256
 
 from replication._util.codec import MalformedError
@@ -26,11 +27,8 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
         return
     require(not isinstance(proposal.evidence, Inline), "the pending call has no evidence")
     rules = epoch.rules
-    deadlines = (
-        (0, rules.permit_ttl_ms) if call.is_automatic else (rules.window_ms("permit"), rules.expiry_ms("permit"))
-    )
     require(
-        (proposal.window_ms, proposal.expiry_ms) == deadlines,
+        (proposal.window_ms, proposal.expiry_ms) == (rules.window_ms("permit"), rules.expiry_ms("permit")),
         "the pending call does not have the deadlines that the voting rules set",
     )
     for voter, proof in carried_proofs(proposal, call).items():
@@ -38,8 +36,10 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
         require(proof.verdict.epoch >= epoch.repaired, f"the verdict of {voter} is from before a clock repair")
     needed = commit_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
+    signers = Counter(charge for verdict in call.verdicts.values() for charge in set(verdict.charges))
+    require(all(3 * count >= epoch.n for count in signers.values()), "too few verdicts have one of the call's charges")
     require(
-        call.is_automatic or call.review in ("", sha256(call.review_key.encode()).hexdigest()[:32]),
+        call.review in ("", sha256(call.review_key.encode()).hexdigest()[:32]),
         "the enforcement point did not send the call to review",
     )
 

@@ -74,13 +74,11 @@ class ProposalRecord(TaggedStruct, frozen=True, tag="proposalrecord"):
         summary: The facts that the ledger needs to check later commands (`ledger.state.FinishedProposal`).
         part: The share, or the group of a reserve, to which the record stays charged.
         is_kept: Whether the state also has the proposal's audit entries.
-        is_counted: Whether a limit can count the proposal's call. The state then has at least the proposal's own entry.
     """
 
     summary: Raw
     part: str
     is_kept: bool
-    is_counted: bool
 
 
 class KeptBlock(TaggedStruct, frozen=True, tag="keptblock"):

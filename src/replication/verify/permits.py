@@ -21,7 +21,16 @@ from replication.schema.permits import (
     PermitVerdict,
     VerdictValue,
 )
-from replication.schema.records import Commit, Entry, Explanation, LoggedExcerpt, QuorumCertificate, Signed, VerdictRoot
+from replication.schema.records import (
+    ChargedCall,
+    Commit,
+    Entry,
+    Explanation,
+    LoggedExcerpt,
+    QuorumCertificate,
+    Signed,
+    VerdictRoot,
+)
 from replication.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
@@ -55,7 +64,10 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
         report = check_approval(permit, genesis, voters)
         require(report.epoch >= voters.repaired, "a clock repair has voided the approval")
         return report.time_ms, _end_ms(report, voters)
-    check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
+    if permit.charge_proof:
+        check_charge(permit, genesis, voters)
+    else:
+        check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
     return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_ttl_ms
 
 
@@ -109,8 +121,25 @@ def check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> Certifica
     return report
 
 
+def check_charge(permit: Permit, genesis: Genesis, voters: Epoch) -> None:
+    """Verify that a commit quorum of the current voters has committed the `charge` audit entry of a permit's call.
+
+    Raises:
+        VerificationError: The proof is invalid, or is about another call.
+    """
+    proof = read(permit.charge_proof.encode(), RootProof)
+    call = proof.entry.data
+    header = proof.commit.record.header
+    require(isinstance(call, ChargedCall) and call.request == permit.request.digest, "another call was charged")
+    require(header.cluster == permit.request.cluster == genesis.cluster, "the charge is from another cluster")
+    require(header.epoch >= voters.repaired, "a clock repair has voided the charge")
+    check_inclusion(proof.entry, proof.index, proof.size, proof.path, header)
+    signers = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in proof.commit.statements)
+    require(signers >= commit_quorum_size(voters.n), "too few current voters have committed the charge")
+
+
 class RootProof(CanonicalStruct, frozen=True):
-    """The proof that the Merkle root of a voter's verdicts (`VerdictRoot`) is in the audit log.
+    """The proof that an entry is in the audit log: a charged call, or the Merkle root of a voter's verdicts.
 
     It consists of the audit entry, the entry's Merkle path, and the block's commit certificate.
     """

@@ -33,7 +33,7 @@ _REPAIR_ADVICE: Final = (
 _ADVICE_BY_REASON: Final[Mapping[str, str]] = {
     Reason.AUDIT_LOG_QUOTA_EXCEEDED: ARCHIVE_ADVICE,
     Reason.TOO_MANY_PROPOSALS: "Decide or close the proposals that acp proposal list --open shows.",
-    Reason.NOT_WITHIN_LIMIT: "Shorten the window of the limit, raise the setting that is named, or wait.",
+    Reason.NOT_WITHIN_LIMIT: "Shorten the window of the limit, or choose a per with fewer values.",
     Reason.TOO_MANY_RESTRICTIONS: "Reject or release the agent's older restrictions, or quarantine the agent.",
 }
 

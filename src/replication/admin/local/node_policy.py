@@ -88,6 +88,7 @@ class NodeReload:
     Attributes:
         policy: The policy that is now active.
         source: The source of the node's copy, or None if the node runs its own files.
+        new_limits: The names of the limits that start from zero.
     """
 
     node: str
@@ -95,6 +96,7 @@ class NodeReload:
     previous_digest: str = ""
     error: ReplicationError | None = None
     source: Path | None = None
+    new_limits: tuple[str, ...] = ()
 
 
 class _Backup:
@@ -266,7 +268,7 @@ def _reload_node(client: Client, node: str) -> NodeReload:
         response = client.call(ReloadPolicyRequest(), node=node, timeout_seconds=RELOAD_SECONDS)
     except ReplicationError as error:
         return NodeReload(node, error=PolicyError(str(error)) if error.reason == PolicyError.reason else error)
-    return NodeReload(node, response.policy, response.previous_digest)
+    return NodeReload(node, response.policy, response.previous_digest, new_limits=response.new_limits)
 
 
 def _is_rejection(error: ReplicationError | None) -> bool:

@@ -11,10 +11,10 @@ from replication.ui.text.calls import render_agent, render_value
 
 
 def limits(client: Client) -> CommandResult:
-    """Show what is used, reserved and left of each limit.
+    """Show what is used and left of each limit.
 
-    Calls that were approved within the window use a limit, and pending calls reserve a part of it. A limit with `per`
-    has a row for each of its fullest values. The figures come from one node. Compare nodes with --node.
+    A call in review uses a limit only once it is approved. A limit with `per` has a row for each of its fullest values.
+    The figures come from one node. Compare nodes with --node.
 
     Examples:
         acp policy limits
@@ -25,14 +25,12 @@ def limits(client: Client) -> CommandResult:
         example = 'limit = { max = 100, window = "24h" }'
         message = f"The policy of {report.node_id} enforces no limit. Add one to a tool's table, as in: {example}"
         return CommandResult(report, messages=message)
-    columns = "limit", "agents", ">used", ">reserved", ">left", "if exceeded", "per"
-    problems = {f"{usage.name} approves no call: {usage.problem}" for usage in report.limits if usage.problem}
-    messages = ["", f"Counted by {report.node_id}.", *sorted(problems)]
+    columns = "limit", "agents", ">used", ">left", "if exceeded", "per"
+    messages = ["", f"Counted by {report.node_id}."]
     return CommandResult(report, table("", columns, map(_row, report.limits)), messages=messages)
 
 
 def _row(usage: LimitUsage) -> tuple[object, ...]:
     agents = ["(default file)" if agent == EVERY_TARGET else render_agent(agent) for agent in usage.agents]
-    amounts = ("unknown",) * 3 if usage.problem else (usage.used, usage.reserved, usage.left)
     per = concat(usage.per, " = ", render_value(usage.value)) if usage.value else usage.per
-    return usage.description, agents, *amounts, usage.exceeded, per
+    return usage.description, agents, usage.used, usage.left, usage.exceeded, per

@@ -24,6 +24,7 @@ from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
 from replication.evaluation.cases import Case, cases_in, read_without_pins
 from replication.evaluation.voters import Voter, default_agent, node_voter, policy_voters
+from replication.node.core.limits import Limits
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
@@ -38,6 +39,7 @@ from replication.schema.secrets import map_texts, mask_text
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
+from replication.ui.text.policies import describe_new_limits
 from replication.verify.genesis_file import load_genesis
 
 DEFAULT_LAST = 100
@@ -93,7 +95,8 @@ def run_policy_test(
     has the findings of each failed test, and the rules that no test matched.
 
     Only --from-cluster needs a cluster. It adds the past proposals other than tool calls, and compares the policy's
-    vote with the cluster's decision or with the actual vote of --voter.
+    vote with the cluster's decision or with the actual vote of --voter. It also names the limits that a reload would
+    start from zero.
 
     The command exits with code 7 if a test fails, and with code 8 if a file is invalid.
 
@@ -115,11 +118,14 @@ def run_policy_test(
         name = voter or (tested.name if node_dir else DEFAULT_VOTER_ID)
         files = [*tested.policy_set.files, *_test_files(path if policy or node_dir else None)]
         cases = [case for file in files for case in cases_in(file, default_agent([tested]), name, voting)]
+        new_limits = []
         if from_cluster:
             with options.open() as client:
+                counted = {usage.id for usage in client.limits()}
+                new_limits = [limit.name for limit in Limits(tested.policy_set).enforced if limit.id not in counted]
                 cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or node_dir))
         results = _evaluate(tested, cases)
-    return _report(name, results, [rule for file in tested.policy_set.files for rule in _rules_in(file)])
+    return _report(name, results, [rule for file in tested.policy_set.files for rule in _rules_in(file)], new_limits)
 
 
 def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[Voter, VotingRules]:
@@ -226,7 +232,7 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
     )
 
 
-def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule]) -> CommandResult:
+def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule], new_limits: Sequence[str]) -> CommandResult:
     unused = [rule for rule in rules if not any(rule.location in result.evaluation.rules for result in results)]
     unconverted = [rule for rule in rules if has_unconverted_arithmetic(rule.when)]
     failed = sum(result.has_failed for result in results)
@@ -236,6 +242,7 @@ def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule]) -> C
         "tests": [_result_document(result) for result in results],
         "unused_rules": [{"rule": rule.location, "when": rule.when} for rule in unused],
         "unconverted_arithmetic": [{"rule": rule.location, "when": rule.when} for rule in unconverted],
+        "new_limits": new_limits,
         "failed": failed,
         "differing": differing,
     }
@@ -251,7 +258,10 @@ def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule]) -> C
             ("rule", "when"),
             unconverted,
         ),
-        messages=summary if results else "The policy loads, and has no tests. To add one, write a [[test]] table.",
+        messages=[
+            summary if results else "The policy loads, and has no tests. To add one, write a [[test]] table.",
+            *describe_new_limits(new_limits),
+        ],
         code=ExitCode.VERIFICATION if failed else ExitCode.OK,
     )
 

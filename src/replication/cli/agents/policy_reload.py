@@ -24,7 +24,13 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.policy.engine import PolicyError
-from replication.ui.text.policies import RESTART_WARNING, describe_policy, policy_problems, short_digest
+from replication.ui.text.policies import (
+    RESTART_WARNING,
+    describe_new_limits,
+    describe_policy,
+    policy_problems,
+    short_digest,
+)
 
 
 def reload(
@@ -89,6 +95,7 @@ def _report(results: Sequence[NodeReload]) -> CommandResult:
             "result": _outcome(result),
             "policy": result.policy,
             "previous_digest": result.previous_digest,
+            "new_limits": result.new_limits,
             "source": result.source,
             "error": result.error and str(result.error),
         }
@@ -127,6 +134,7 @@ def _outcome(result: NodeReload) -> str:
 def _describe(results: Sequence[NodeReload]) -> Iterator[str]:
     reloaded = sum(result.policy is not None for result in results)
     yield f"Reloaded the policy on {reloaded} of {pluralize(len(results), 'node')}."
+    yield from describe_new_limits(name for result in results for name in result.new_limits)
     for result in results:
         if result.error is not None:
             yield f"{result.node}: {result.error}"

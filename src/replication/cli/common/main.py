@@ -155,7 +155,7 @@ COMMANDS: Final[Commands] = {
             "Run a policy's tests, or try the policy on past proposals.",
         ),
         "policy reload": (".agents.policy_reload:reload", "Activate an edited policy without a restart."),
-        "policy limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
+        "policy limits": (".agents.limits:limits", "Show what is used and left of each limit."),
         "mcp": (
             "",
             """Protect Model Context Protocol (MCP) servers.

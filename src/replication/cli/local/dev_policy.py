@@ -26,6 +26,7 @@ from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import proposal_findings, render_findings
+from replication.ui.text.policies import describe_new_limits
 from replication.ui.text.status import describe_shadow_mode, open_by_urgency
 
 PENDING_POLL_SECONDS: Final = 1.0
@@ -68,6 +69,7 @@ def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
     shadow_agents = sorted({agent for result in results if result.policy for agent in result.policy.shadow_agents})
     return [
         f"The policy {saved.path} is active.",
+        *describe_new_limits(name for result in results for name in result.new_limits),
         *([f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}"] if shadow_agents else []),
         *(f"POLICY NOT RELOADED on {node}: {error}" for node, error in errors.items()),
     ]

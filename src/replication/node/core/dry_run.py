@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import structs
 
 from replication._util.codec import encode
-from replication._util.limits import LOCAL_OPERATOR, truncate_text
+from replication._util.limits import LOCAL_OPERATOR
 from replication.api.messages import QuotaUsage, Refusal
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.ledger import quotas
@@ -26,7 +26,6 @@ from replication.ledger.quotas import Part
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import Payer, State
 from replication.ledger.validate import check_proposal
-from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import PendingCall, Proposal
@@ -79,15 +78,6 @@ def refusals(state: State, voter: str, now_ms: int) -> tuple[Refusal, ...]:
         if outcome is not None and outcome.reason not in (Reason.AGENT_BLOCKED, Reason.TARGET_LOCKED):
             found[operation, client, agent] = Refusal(operation, outcome.reason, outcome.message, client, agent)
     return tuple(found.values())
-
-
-def limit_refusals(counter: LimitCounter, now_ms: int) -> tuple[Refusal, ...]:
-    """Return the limits under which this voter approves no call, because it does not know their totals."""
-    return tuple(
-        Refusal(truncate_text(f"calls under the limit {totals.limit.name}"), Reason.NOT_WITHIN_LIMIT, problem)
-        for totals in counter.enforced
-        if (problem := totals.problem(now_ms))
-    )[:MAX_PARTIES]
 
 
 def audit_log_usage(state: State, voter: str) -> Iterator[QuotaUsage]:

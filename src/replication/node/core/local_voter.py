@@ -41,6 +41,7 @@ from replication.ledger.governance import change_bytes
 from replication.ledger.quotas import longest_ballot
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
+from replication.ledger.totals import exceedable
 from replication.ledger.validate import (
     MAX_PROPOSAL_AGE_MS,
     MAX_PROPOSAL_AHEAD_MS,
@@ -48,7 +49,6 @@ from replication.ledger.validate import (
     check_vote,
     gets_early_votes,
 )
-from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
@@ -111,7 +111,6 @@ class LocalVoter:
         *,
         has_policy: bool,
         approver_policy: ApproverPolicy | None = None,
-        limits: LimitCounter | None = None,
     ) -> None:
         self.writes: dict[str, bytes | None] = {}
         """The changes that must be on disk before the next ballot is sent. None deletes a key."""
@@ -128,9 +127,6 @@ class LocalVoter:
         self._application = application
         self._has_policy = has_policy
         self.approver_policy = approver_policy
-        self._limits = limits or LimitCounter()
-        self._awaiting_limits: dict[str, str] = {}
-        """The request digest of each open call that its limits have not classified yet, by proposal digest."""
         self._known: dict[str, VoteState] = {}
         self._unsent_early: dict[str, Vote] = {}
         self._unsent_ordinary: dict[str, Vote] = {}
@@ -200,7 +196,6 @@ class LocalVoter:
             self.requeue_ballot(ballot)
         opened = (new.proposal.digest for new in execution.state.block.effects.opened)
         self._vote_from_approvals((*opened, *execution.state.block.touched))
-        self.vote_on_counted_calls()
         return finished
 
     def change_policy(self, *, has_policy: bool, approver_policy: ApproverPolicy | None) -> None:
@@ -223,13 +218,6 @@ class LocalVoter:
         """Vote on the pending calls that were committed before this voter had signed its verdict."""
         self._vote_from_approvals(self.late_verdicts)
         self.late_verdicts.clear()
-
-    def vote_on_counted_calls(self) -> None:
-        """Vote on the pending calls whose limits have become known."""
-        counted = [digest for digest, request in self._awaiting_limits.items() if not self._limits.is_waiting(request)]
-        for digest in counted:
-            del self._awaiting_limits[digest]
-        self._vote_from_approvals(counted)
 
     def _vote_from_approvals(self, digests: Iterable[str]) -> None:
         """Cast the votes on the given proposals that follow from this voter's verdicts or from approvers' votes.
@@ -257,28 +245,12 @@ class LocalVoter:
         return follow_approvers(policy, item.proposal, item.approvals, state.approvers, state.epoch)
 
     def _vote_on_call(self, item: OpenProposal, call: PendingCall, tracked: VoteState) -> tuple[VoteValue, str] | None:
-        """Return this voter's vote on a pending call, or None if it has none yet (§17.9)."""
-        request = item.proposal.request_id
-        if rejection := self._limits.rejection(request):
-            return VoteValue.REJECT, rejection
-        choice = self._vote_from_verdict(item, call, tracked)
-        if not self._limits.is_waiting(request):
-            return choice
-        self._awaiting_limits[item.proposal.digest] = request
-        return None if choice is None or choice[0] is VoteValue.APPROVE else choice
-
-    def _vote_from_verdict(
-        self, item: OpenProposal, call: PendingCall, tracked: VoteState
-    ) -> tuple[VoteValue, str] | None:
-        """Return the vote on a pending call that follows from this voter's verdict or from approvers, if any."""
+        """Return the vote on a pending call that follows from this voter's verdict or from approvers (§17.9)."""
         verdict = self._own_verdict(item, call)
         if verdict is not None and verdict[0] is VerdictValue.DENY:
             return VoteValue.REJECT, verdict[1]
-        # The tally of an automatic call ignores the required groups, so such a call must not become a review.
-        if verdict is not None and verdict[0] is VerdictValue.REVIEW and call.is_automatic:
-            return VoteValue.REJECT, verdict[1]
-        needs_humans = self._limits.needs_humans(item.proposal.request_id)
-        if verdict is not None and verdict[0] is not VerdictValue.REVIEW and not needs_humans:
+        # The ledger lets this call exceed a limit, which may have had room when this voter signed its verdict.
+        if verdict is not None and verdict[0] is not VerdictValue.REVIEW and not exceedable(call):
             return VoteValue.APPROVE, verdict[1]
         choice = self._approvers_vote(item)
         if verdict is not None:
@@ -306,11 +278,6 @@ class LocalVoter:
         if not call.grants.issuperset(grants):
             verdicts.append((VerdictValue.REVIEW, "too few voters applied a grant"))
         return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
-
-    def vote_on(self, digest: str) -> Vote | None:
-        """Return this voter's vote on an open proposal, even if the vote is not committed yet."""
-        tracked = self._known.get(digest)
-        return None if tracked is None else tracked.vote
 
     def awaits_policy(self, digest: str) -> bool:
         """Return whether the policy's result for a proposal is still needed."""
@@ -409,7 +376,7 @@ class LocalVoter:
             return refused(
                 Reason.ALREADY_VOTED, f"{self._voter} already has a pending {last.value} vote on {item.id}", item.id
             )
-        if value is VoteValue.APPROVE and (refusal := self._require_room(item) or self._require_tool_approvers(item)):
+        if value is VoteValue.APPROVE and (refusal := self._require_tool_approvers(item)):
             return refusal
         revision = 0 if recorded is None else recorded.vote.revision + 1
         vote = Vote(digest, value.value, reason, revision, max(now_ms, tracked.created_ms), requested_by)
@@ -455,12 +422,6 @@ class LocalVoter:
     def has_ordinary_votes(self) -> bool:
         """Whether any ordinary votes (votes on committed proposals) are waiting to be sent."""
         return bool(self._unsent_ordinary)
-
-    @property
-    def has_only_automatic_calls(self) -> bool:
-        """Whether all votes that are waiting to be sent are on automatic calls."""
-        items = map(self._application.state.open.get, self._unsent_ordinary)
-        return not self._unsent_early and all(item and item.proposal.is_automatic_call for item in items)
 
     @property
     def ballots_in_flight(self) -> int:
@@ -514,15 +475,6 @@ class LocalVoter:
                 self._forget(digest)
 
     # ------------------------------------------------------------------------------------------------------- helpers
-
-    def _require_room(self, item: OpenProposal) -> Outcome | None:
-        """Refuse a manual approval of a call that this voter has not found to be within its limits."""
-        request = item.proposal.request_id
-        if item.proposal.call is None or not (self._limits.rejection(request) or self._limits.is_waiting(request)):
-            return None
-        cause = self._limits.rejection(request) or "it does not know the totals of a limit"
-        message = f"{self._voter} cannot approve {item.id}: {cause}. To see the limits, run: acp policy limits"
-        return refused(Reason.NOT_WITHIN_LIMIT, message, item.id)
 
     def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:
         """Refuse a manual approval that would bypass the approvers whom the policy file names for the tool."""

@@ -6,7 +6,7 @@ A request passes through these methods of `PermitEvaluator`:
 
 1. `precheck` returns a verdict if the request needs no evaluation or cannot be evaluated.
 2. `policy_input` returns the input for the policy.
-3. `verdict` turns the policy's evaluation, after `LimitCounter.apply`, into allow, limited, deny, review or error.
+3. `verdict` turns the policy's evaluation, after `Limits.apply`, into allow, limited, deny, review or error.
 4. `in_shadow_mode` replaces that verdict with `allow`, if the agent's policy file is in shadow mode.
 
 Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
@@ -92,10 +92,10 @@ def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
 
 def judgment_of(evaluation: Evaluation) -> Judgment:
     """Return the verdict that a policy's evaluation of a tool call gives, apart from holds and shadow mode."""
-    code = VerdictCode.LIMIT if evaluation.exceeds_limit else VerdictCode.POLICY
+    code = VerdictCode.LIMIT if evaluation.excess else VerdictCode.POLICY
     match evaluation.answer:
         case Answer.ALLOW:
-            return Judgment(VerdictValue.LIMITED if evaluation.is_limited else VerdictValue.ALLOW, evaluation.reason)
+            return Judgment(VerdictValue.LIMITED if evaluation.charges else VerdictValue.ALLOW, evaluation.reason)
         case Answer.DENY:
             return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call", code)
         case Answer.REVIEW:
@@ -221,7 +221,7 @@ class PermitEvaluator:
             return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
         policy_cause = judgment.reason if judgment.value is VerdictValue.REVIEW else ""
-        code = VerdictCode.LIMIT if evaluation.exceeds_limit else VerdictCode.HOLD
+        code = VerdictCode.LIMIT if evaluation.excess else VerdictCode.HOLD
         return Judgment(VerdictValue.REVIEW, "; ".join(filter(None, (restricted[1], policy_cause))), code)
 
     def in_shadow_mode(self, request: PermitRequest, judgment: Judgment) -> tuple[Judgment, VerdictValue | None]:

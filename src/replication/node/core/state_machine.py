@@ -42,8 +42,6 @@ from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.node.core.grants import GrantIndex
-from replication.node.core.limit_counter import LimitCounter
-from replication.node.core.limit_keeper import LimitKeeper
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.ordering.application import Command, CommandError
@@ -65,6 +63,7 @@ from replication.schema.genesis import Genesis
 from replication.schema.records import (
     MAX_ITEMS,
     Block,
+    ChargeRequest,
     Close,
     Disclosure,
     Inline,
@@ -85,7 +84,7 @@ from replication.storage.retention import Retention
 from replication.storage.status_list_files import status_list_time_ms
 
 Ticket = Any
-Body = Close | Revoke | Receipt | Relay | VerdictRoot
+Body = Close | Revoke | Receipt | ChargeRequest | Relay | VerdictRoot
 
 MAX_TICKS: Final = 4
 """The maximum number of replica ticks in one call of `Core.ready`."""
@@ -169,18 +168,13 @@ class Core:
         has_policy: bool = False,
         approver_policy: ApproverPolicy | None = None,
         quarantine: QuarantinePolicy | None = None,
-        limits: LimitKeeper | None = None,
         settings: ReplicaSettings | None = None,
     ) -> None:
         self.voter = voter
         self.genesis = genesis
         self.application = application
         self.replica: Replica[Execution] = Replica(voter, genesis.cluster, key, application, restored, settings)
-        self.limits = limits
-        self.limit_counter = LimitCounter() if limits is None else limits.counter
-        self.local_voter = LocalVoter(
-            voter, key, application, has_policy=has_policy, limits=self.limit_counter, approver_policy=approver_policy
-        )
+        self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, approver_policy=approver_policy)
         self.local_voter.restore(stored_votes)
         self.quarantine = quarantine or QuarantinePolicy(voter)
         self.grants = GrantIndex(disclosures.get)
@@ -702,9 +696,6 @@ class Core:
         """Advance the timers and return the pending work. The driver performs the work and then calls `written`."""
         has_voted = False
         if not self.is_full:
-            if self.limits is not None and self.limits.is_loading:
-                self.limits.load()
-                self.local_voter.vote_on_counted_calls()
             has_voted = self._submit_due(now_ms)
             for _ in range(MAX_TICKS):
                 self.replica.tick(now_ms)
@@ -766,8 +757,6 @@ class Core:
             self._durable = ready.state
             self.replica.mark_durable(ready.state)
         self.grants.load(self.application.state.grants, has_new_evidence=bool(ready.write.disclosed))
-        if self.limits is not None:
-            self.limits.written(ready.write)
         for committed in ready.write.committed:
             self._on_committed(committed, now_ms)
             self._tick_ms = now_ms  # Commands that arrived during this block may be waiting for the next.
@@ -778,8 +767,6 @@ class Core:
     def due_ms(self, now_ms: int) -> int:
         """Return the time at which the driver must call `ready` again if no input arrives."""
         if self._replies or self.local_voter.policy_requests or self.replica.out.announced:
-            return now_ms
-        if self.limits is not None and self.limits.is_loading:
             return now_ms
         times = [self._tick_ms]
         optional = (
@@ -819,17 +806,7 @@ class Core:
             due_ms = max(now_ms, self._ordinary_votes_due_ms)
         else:
             return None
-        is_waiting = self.local_voter.awaiting_policy or self._awaits_other_ballots
-        return max(due_ms, self._ballot_deadline_ms or 0) if is_waiting else due_ms
-
-    @property
-    def _awaits_other_ballots(self) -> bool:
-        """Whether this voter, as the coordinator, should delay its ballot so that it shares a block with the others.
-
-        All voters vote on an automatic call when they commit it, and the coordinator commits first.
-        """
-        is_idle_coordinator = self.replica.is_coordinator and not self.replica.pending_count
-        return is_idle_coordinator and self.application.epoch.n > 1 and self.local_voter.has_only_automatic_calls
+        return max(due_ms, self._ballot_deadline_ms or 0) if self.local_voter.awaiting_policy else due_ms
 
     @property
     def _can_send_early_votes(self) -> bool:

@@ -135,7 +135,7 @@ def _by_limit_and_state(node: Snapshot) -> dict[tuple[str, str], float]:
     return {
         (name, state): float(amount)
         for name, usage in fullest.items()
-        for state, amount in (("used", usage.used), ("reserved", usage.reserved), ("left", usage.left))
+        for state, amount in (("used", usage.used), ("left", usage.left))
     }
 
 
@@ -359,8 +359,8 @@ _SNAPSHOT_METRICS: Final = (
     ),
     _gauge(
         "acp_limit_amount",
-        "The amount or the number of calls of each limit in the policy files that is used, reserved or left. A limit "
-        "with `per` reports its fullest value. Nothing is left while the node does not know the totals.",
+        "The amount or the number of calls of each limit in the policy files that is used or left. A limit "
+        "with `per` reports its fullest value.",
         _by_limit_and_state,
         label=("limit", "state"),
     ),

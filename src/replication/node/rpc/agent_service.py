@@ -180,7 +180,5 @@ def _pending_calls(state: State, family: str) -> list[messages.PendingCallInfo]:
     return [
         messages.PendingCallInfo(item.id, item.proposal.target, item.proposal.call.tool, item.proposed_ms)
         for item in sorted(state.open.values(), key=lambda item: item.number)
-        if item.proposal.call is not None
-        and not item.proposal.is_automatic_call
-        and covers(family, item.proposal.target)
+        if item.proposal.call is not None and covers(family, item.proposal.target)
     ]

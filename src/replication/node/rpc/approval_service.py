@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
@@ -17,11 +17,11 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from replication._util.codec import decode
+from replication._util.codec import decode, encode
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
-from replication.consensus.model import Decision, VoteValue
+from replication.consensus.model import Decision
 from replication.ledger.admission import draft_error
-from replication.ledger.calls import MAX_CALLS_PER_BATCH, find_call, proposal_for, quota_keys, used_slots
+from replication.ledger.calls import charge_request_for, find_call, proposal_for, quota_keys
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
@@ -34,7 +34,7 @@ from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import Permit, read_request, withdrawal_hash
 from replication.schema.records import Close, Disclosure, Proposal, Tally, TallyCause
 from replication.storage.database import Store
-from replication.storage.proofs import decision_certificate
+from replication.storage.proofs import decision_certificate, root_proof
 
 SUBMISSION_SECONDS: Final = 2.0
 """The time for which an RPC waits for its turn and for a block, before it reports that the call has no proposal."""
@@ -48,6 +48,13 @@ Otherwise one account could occupy all the concurrent RPCs that the node allows 
 MAX_LONG_POLLS_PER_ENFORCER: Final = CALLS.per_client // 4
 MAX_LONG_POLLS: Final = CALLS.total // 4
 """The numbers of RPCs that can wait for approvers. Further RPCs return at once, so most of the quota stays free."""
+
+_REVIEW_TURNS: Final = (1, 1)
+_CHARGE_TURNS: Final = (16, 24, 32)
+"""The numbers of calls of one account, of one enforcement point and of this node that can wait for a block.
+
+A command cannot be taken back, and many of them would delay this voter's ballots and other proposals.
+"""
 
 _Draft = tuple[Proposal, Disclosure]
 
@@ -76,7 +83,7 @@ class ApprovalService:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._core = driver.core
-        self._lines: WeakValueDictionary[tuple[bool, tuple[str, ...]], _Line] = WeakValueDictionary()
+        self._lines: WeakValueDictionary[tuple[tuple[int, ...], tuple[str, ...]], _Line] = WeakValueDictionary()
         self._orderings: set[asyncio.Task[ApprovalStatus]] = set()
         self._endings: dict[str, asyncio.Task[Outcome]] = {}
         """The wait for each open proposal. RPCs share it, because the core keeps a request until the proposal ends."""
@@ -84,35 +91,23 @@ class ApprovalService:
         """The number of RPCs that wait for approvers, by enforcement point."""
 
     async def request_approval(self, rpc_request: RequestApprovalRequest, caller: Caller) -> ApprovalStatus:
-        """Propose a tool call if no voter has done so, wait for its decision if requested, and return its status."""
+        """Charge or propose a tool call unless a voter has done so, wait if requested, and return its status."""
         permit = _read_permit(rpc_request.permit, caller)
+        if permit.is_limited:
+            return await self._in_time(permit, self._in_turn(permit, _CHARGE_TURNS, partial(self._charge, permit)))
         until_ms = self._driver.clock() + rpc_request.wait_ms
         status = await self._in_time(permit, self._submit(permit, ""))
         if status.decision is not Decision.PENDING or not status.proposal_id:
             return status
         item = await self._driver.read(lambda store: find_call(store.state, permit.request.digest))
         if isinstance(item, OpenProposal):
-            await self._await_end(item.proposal, self._rejection_wait_ms(item.proposal))
             await self._long_poll(item.proposal, until_ms - self._driver.clock())
         return await self._look_up(permit) or status
-
-    def _rejection_wait_ms(self, proposal: Proposal) -> float:
-        """Return how long to wait for the tally of a call that this voter admitted, but has just rejected.
-
-        Such a call has usually lost the race for a limit, and its caller must not be told to wait for approvers.
-        """
-        vote = self._core.local_voter.vote_on(proposal.digest)
-        has_admitted = proposal.call is not None and self._core.voter in proposal.call.verdicts
-        if not has_admitted or vote is None or vote.value != VoteValue.REJECT or vote.requested_by:
-            return 0
-        return 1000 * SUBMISSION_SECONDS - max(0, self._next_state().time_ms - vote.voted_ms)
 
     async def _long_poll(self, proposal: Proposal, wait_ms: int) -> None:
         polls = self._long_polls
         enforcer = proposal.requested_by
-        if proposal.is_automatic_call:
-            await self._await_end(proposal, wait_ms)
-        elif polls[enforcer] < MAX_LONG_POLLS_PER_ENFORCER and polls.total() < MAX_LONG_POLLS:
+        if polls[enforcer] < MAX_LONG_POLLS_PER_ENFORCER and polls.total() < MAX_LONG_POLLS:
             polls[enforcer] += 1
             try:
                 await self._await_end(proposal, wait_ms)
@@ -169,30 +164,32 @@ class ApprovalService:
         draft = await self._driver.read(partial(self._draft, permit, key))
         if isinstance(draft, ApprovalStatus):
             return draft
-        lines = self._lines_for(draft[0])
+        return await self._in_turn(permit, _REVIEW_TURNS, partial(self._order, permit, key))
+
+    async def _in_turn(
+        self, permit: Permit, sizes: tuple[int, ...], order: Callable[[], Awaitable[ApprovalStatus]]
+    ) -> ApprovalStatus:
+        """Run `order` once a call has a turn in the lines of its account, its enforcement point and this node."""
+        request = permit.request
+        owners = (request.enforcer, request.account), (request.enforcer,), ()
+        lines = [
+            self._lines.setdefault((sizes, owner), _Line(size)) for owner, size in zip(owners, sizes, strict=False)
+        ]
         if lines[0].length >= MAX_WAITING_CALLS:
-            return _unproposed(f"agent {permit.request.account} is submitting too many calls at once")
+            return _unproposed(f"agent {request.account} is submitting too many calls at once")
+
+        async def order_in(turns: AsyncExitStack) -> ApprovalStatus:
+            async with turns:
+                return await order()
+
         async with AsyncExitStack() as turns:
             for line in lines:
                 await turns.enter_async_context(line)
             # The task keeps the turns even if the enforcement point disconnects.
-            ordering = asyncio.create_task(self._order(permit, key, turns.pop_all()))
+            ordering = asyncio.create_task(order_in(turns.pop_all()))
         self._orderings.add(ordering)
         ordering.add_done_callback(self._on_ordered)
         return await asyncio.shield(ordering)
-
-    def _lines_for(self, proposal: Proposal) -> list[_Line]:
-        """Return the lines in which a call must get a turn, starting with that of its account.
-
-        A proposal cannot be taken back, and many of them would delay this voter's other proposals. An enforcement point
-        therefore has one call for approvers and one batch of automatic calls in flight, and its accounts alternate.
-        """
-        node, enforcer, account = quota_keys(proposal)
-        is_automatic = proposal.is_automatic_call
-        turns: dict[tuple[str, ...], int] = {account: 1, enforcer: 1}
-        if is_automatic:
-            turns = {account: MAX_CALLS_PER_BATCH, enforcer: MAX_CALLS_PER_BATCH, node: 2 * MAX_CALLS_PER_BATCH}
-        return [self._lines.setdefault((is_automatic, key), _Line(count)) for key, count in turns.items()]
 
     def _on_ordered(self, ordering: asyncio.Task[ApprovalStatus]) -> None:
         self._orderings.discard(ordering)
@@ -200,18 +197,27 @@ class ApprovalService:
             # Keep asyncio from logging the error if the RPC has already ended. A retry gets the same error.
             ordering.exception()
 
-    async def _order(self, permit: Permit, key: str, turns: AsyncExitStack) -> ApprovalStatus:
-        async with turns:
-            draft = await self._driver.read(partial(self._draft, permit, key))
-            if isinstance(draft, ApprovalStatus):
-                return draft
-            try:
-                outcome = await self._driver.ask(
-                    lambda ticket, _: self._core.propose(ticket, *draft), needs_quorum=False
-                )
-            except (CommandError, MempoolFullError) as error:  # A new epoch can invalidate the draft.
-                return _unproposed(str(error))
+    async def _order(self, permit: Permit, key: str) -> ApprovalStatus:
+        draft = await self._driver.read(partial(self._draft, permit, key))
+        if isinstance(draft, ApprovalStatus):
+            return draft
+        try:
+            outcome = await self._driver.ask(lambda ticket, _: self._core.propose(ticket, *draft), needs_quorum=False)
+        except (CommandError, MempoolFullError) as error:  # A new epoch can invalidate the draft.
+            return _unproposed(str(error))
         return await self._look_up(permit) or self._not_proposed(outcome)
+
+    async def _charge(self, permit: Permit) -> ApprovalStatus:
+        """Submit a call that only has to fit its limits, and return the proof of its charge or the refusal."""
+        build = partial(charge_request_for, permit, self._core.genesis.cluster)
+        try:
+            outcome = await self._driver.ask(
+                lambda ticket, now_ms: self._core.submit_record(ticket, build, now_ms), needs_quorum=False
+            )
+            refusal = outcome.message
+        except CommandError as error:  # A new epoch invalidates the verdicts, but not an earlier charge.
+            refusal = str(error)
+        return await self._look_up(permit) or self._ended(refusal)
 
     def _draft(self, permit: Permit, key: str, store: Store) -> _Draft | ApprovalStatus:
         """Return the proposal that this voter must submit for a call, or the call's status if it must submit none."""
@@ -276,7 +282,11 @@ def _unproposed(reason: str, *, is_full: bool = False) -> ApprovalStatus:
 
 
 def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
-    """Return the status of a call according to the audit log, or None if the call has no proposal."""
+    """Return the status of a call according to the audit log, or None if the log does not have the call."""
+    if permit.is_limited:
+        charged = store.state.charged_calls.get(permit.request.digest)
+        proof = None if charged is None else root_proof(store, charged[1])
+        return None if proof is None else ApprovalStatus("", Decision.APPROVED, encode(proof).decode())
     known = find_call(store.state, permit.request.digest)
     if not isinstance(known, FinishedProposal):
         return None if known is None else ApprovalStatus(known.id, Decision.PENDING, deadline_ms=known.deadline[0])
@@ -295,6 +305,8 @@ def _end_reason(proposal_id: str, tally: Tally) -> str:
         return f"{proposal_id} was ended by a clock repair"
     if tally.cause == TallyCause.GRANT_ENDED:
         return f"{proposal_id} was canceled, because it rested on a grant that has ended"
+    if tally.cause == TallyCause.LIMIT:
+        return f"{proposal_id} no longer fit a limit when it was approved"
     if tally.cause == TallyCause.BLOCKED:
         return f"{proposal_id} was closed by {tally.blocked_by}, which blocks the agent"
     return f"{proposal_id} was not decided in time"

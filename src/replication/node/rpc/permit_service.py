@@ -13,10 +13,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
+from msgspec import structs
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_agent
 from agent_consensus.formats.transcripts import Transcript
@@ -28,8 +29,10 @@ from replication.api.messages import QuotaUsage
 from replication.crypto.roles import Identity
 from replication.ledger.calls import account_slots, claim_error
 from replication.ledger.state import State
+from replication.ledger.totals import Totals
 from replication.node.core import NotSigningError
-from replication.node.core.dry_run import audit_log_usage, limit_refusals, refusals
+from replication.node.core.dry_run import MAX_PARTIES, audit_log_usage, refusals
+from replication.node.core.limits import Limits
 from replication.node.core.permit_evaluator import (
     Judgment,
     PermitEvaluator,
@@ -67,6 +70,7 @@ from replication.policy.settings import PolicyKind
 from replication.schema.call_details import MAX_LOGGED_BYTES
 from replication.schema.connections import CONNECT
 from replication.schema.permits import (
+    CARRIED_VALUES,
     MAX_BATCH_BYTES,
     PROBE_NAME,
     PermitRequest,
@@ -208,6 +212,7 @@ class PermitService:
             self._is_shadow,
         )
         self._policy = policy
+        self._limits = Limits(policy.policy_set)
         self._reads_transcripts = policy.settings.reads_transcripts
         self._queue = self._new_queue()
         self._old_queue = self._queue
@@ -267,6 +272,7 @@ class PermitService:
             self._first_probe.cancel()
         previous = self._policy
         self._policy = policy
+        self._limits.configure(policy.policy_set)
         self._reads_transcripts = policy.settings.reads_transcripts
         self._queue = self._new_queue()
         if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
@@ -692,7 +698,9 @@ class PermitService:
         if not isinstance(outcome, Evaluation):
             return outcome
         outcome = self._core.grants.apply(self._states, request, outcome, now_ms)
-        return self._core.limit_counter.apply(request, outcome, now_ms)
+        newest = self._states[-1]
+        is_charged = request.digest in newest.charged_calls
+        return self._limits.apply(request, outcome, Totals.of(newest, now_ms), is_charged=is_charged)
 
     def _verdict(
         self,
@@ -714,11 +722,12 @@ class PermitService:
             quoted = (outcome.passages, outcome.omitted_passages) if judgment.value is VerdictValue.REVIEW else ((), 0)
             excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message, *quoted))
             excerpts[excerpt.digest] = excerpt
-        excess = isinstance(outcome, Evaluation) and outcome.is_excess and judgment.value is VerdictValue.REVIEW
-        grants = outcome.grants if isinstance(outcome, Evaluation) else ()
-        return PermitVerdict.to(
-            request, number, *judgment, position=position, excerpt=excerpt, shadow=shadow, excess=excess, grants=grants
-        )
+        verdict = PermitVerdict.to(request, number, *judgment, position=position, excerpt=excerpt, shadow=shadow)
+        if not isinstance(outcome, Evaluation) or not (outcome.grants or outcome.charges):
+            return verdict
+        if shadow is None and judgment.value in CARRIED_VALUES:
+            verdict = structs.replace(verdict, charges=outcome.charges, excess=outcome.excess)
+        return structs.replace(verdict, grants=outcome.grants)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):
@@ -800,7 +809,7 @@ class PermitService:
             stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
             verdicts = [batch async for batch in self._serve(stream, one_message())]
         refused = await self._driver.read(lambda store: refusals(store.state, self._core.voter, host_time_ms()))
-        refused += limit_refusals(self._core.limit_counter, host_time_ms())
+        refused += tuple(islice(self._limits.refusals(self._totals()), MAX_PARTIES))
         return api_messages.PermitProbe(b"".join(verdicts), self.health(), refused)
 
     def health(self) -> api_messages.PermitHealth:
@@ -839,9 +848,15 @@ class PermitService:
         return usage
 
     async def list_limits(self, _: api_messages.ListLimitsRequest, _caller: Caller) -> api_messages.LimitList:
-        """Return what is used, reserved and left of each limit."""
-        usage = await self._driver.read(lambda _: self._core.limit_counter.usage(host_time_ms()))
-        return api_messages.LimitList(self._core.voter, usage)
+        """Return what is used and left of each limit."""
+        return api_messages.LimitList(self._core.voter, await self._driver.read(lambda _: self.limit_usage()))
+
+    def limit_usage(self) -> tuple[api_messages.LimitUsage, ...]:
+        """Return the use of each limit that the active policy enforces."""
+        return tuple(self._limits.usage(self._totals()))
+
+    def _totals(self) -> Totals:
+        return Totals.of(self._core.application.state, host_time_ms())
 
     async def list_verdicts(
         self, rpc_request: api_messages.ListVerdictsRequest, _caller: Caller

@@ -41,7 +41,6 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import default_group, group_problem, require_tool_groups
 from replication.policy.engine import PolicyError
-from replication.policy.file.limits import require_windows
 from replication.policy.settings import PolicyKind
 
 CHECK_SECONDS: Final = 0.25
@@ -185,13 +184,18 @@ class PolicyReloader:
                 raise PolicyError(problem) from error
             if config.log.level != self._config.log.level:
                 set_log_level(config.log.level)
+            earlier = {usage.id for usage in self._permits.limit_usage()}
             await self._switch(config, policy)
+            unused = (usage for usage in self._permits.limit_usage() if usage.used == "0")
+            new_limits = tuple(usage.name for usage in unused if usage.id not in earlier)
             self._compare_files()
             info = self.info
         _log.info("reloaded the policy: kind %s, digest %s (was %s)", info.kind, info.digest, previous_digest)
+        if new_limits:
+            _log.warning("these limits start from zero: %s", ", ".join(new_limits))
         if info.restart_keys:
             _log.warning("these edits of the configuration need a restart: %s", ", ".join(info.restart_keys))
-        return PolicyReload(config.id, info, previous_digest)
+        return PolicyReload(config.id, info, previous_digest, new_limits)
 
     def _read_tables(self) -> NodeConfig:
         """Return the configuration in force, with the reloadable tables from the files."""
@@ -207,11 +211,6 @@ class PolicyReloader:
         """Return a policy that is ready to take over, or raise `PolicyError`."""
         policy = ActivePolicy(config, self._files.path)
         self._require_groups(policy, self._policy_table_file(config))
-        core = self._driver.core
-        # Exempt the limits that are already in force. If the voting rules no longer allow their windows, that must not
-        # block an urgent edit elsewhere in the policy.
-        in_force = [totals.limit.settings for totals in core.limit_counter.enforced]
-        require_windows(policy.policy_set, core.application.epoch.rules, in_force)
         try:
             await policy.start()
             await policy.warm_up()

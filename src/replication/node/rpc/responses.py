@@ -104,7 +104,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         details["grant"] = grant_info(store, row.number, record.target, record.grant).grant
     # A list also shows why a call ended without a decision.
     if tally is not None and (
-        not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED)
+        not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED, TallyCause.LIMIT)
     ):
         close = _data(tally, Tally).close
         details["tally"] = _copy_into(
@@ -147,13 +147,11 @@ def _is_standard_stop(proposal: Proposal, rules: ClusterRules) -> bool:
 def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, messages.ProposalInfo]]:
     """Return up to `count` open proposals after the position `after`, each with its own position.
 
-    Pending tool calls come after all other proposals. Automatic calls are omitted, so that no inbox shows them.
+    Pending tool calls come after all other proposals.
     """
     rows = [(row.number, row) for row in store.open_rows(after, count, permits=False)]
-    automatic = {item.number for item in store.state.open.values() if item.proposal.is_automatic_call}
-    wanted = count - len(rows)
-    calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), wanted + len(automatic), permits=True)
-    rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls if row.number not in automatic][:wanted]
+    calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)
+    rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls]
     return [(position, proposal(store, row, listed=True)) for position, row in rows]
 
 
@@ -264,14 +262,13 @@ def awaiting_vote(state: State, voter: str) -> list[tuple[int, int]]:
     """
     if voter not in state.epoch:
         return []
-    awaited = (item for item in state.open.values() if voter not in item.votes and not item.proposal.is_automatic_call)
+    awaited = (item for item in state.open.values() if voter not in item.votes)
     return [(item.proposed_ms, item.deadline[0]) for item in awaited]
 
 
 def pending_call_age_ms(state: State, now_ms: int) -> int:
     """Return the time for which the oldest pending tool call has waited, or 0 if no call is pending."""
-    calls = (item for item in state.open.values() if item.proposal.call is not None)
-    times_ms = [item.proposed_ms for item in calls if not item.proposal.is_automatic_call]
+    times_ms = [item.proposed_ms for item in state.open.values() if item.proposal.call is not None]
     return _backlog(times_ms, now_ms).oldest_ms
 
 

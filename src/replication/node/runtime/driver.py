@@ -274,8 +274,6 @@ class Driver:
             core = self.core
             self._policy = self._queue_for(policy)
             self._active_policy = policy
-            if core.limits is not None:
-                core.limits.configure(policy.policy_set)
             core.change_policy(has_policy=self._policy is not None, approver_policy=policy.approvers)
             core.quarantine.configure(policy.policy_set, core.replica.host_ms(now_ms))
             activate()

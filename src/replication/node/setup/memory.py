@@ -39,7 +39,6 @@ class MemorySizes(NamedTuple):
         buffer_bytes: The incomplete requests and the unread responses of all connections.
         recorder_bytes: The recorder's backlog and its tables of written entries.
         records: The number of remembered denials, of counted calls, and of cached finished proposals.
-        limit_bytes: The amounts of the calls that count toward limits.
         node_bytes: The size of the node's own process above which it enforces `buffer_bytes`.
     """
 
@@ -49,7 +48,6 @@ class MemorySizes(NamedTuple):
     buffer_bytes: int
     recorder_bytes: int
     records: int
-    limit_bytes: int
     node_bytes: int
 
     @classmethod
@@ -67,7 +65,7 @@ class MemorySizes(NamedTuple):
                 f"memory_mib is {config.memory_mib}, but a node with permits.workers = {workers} needs at least "
                 f"{least_mib}. Raise memory_mib, or in Kubernetes the memory limit of the node's container."
             )
-        # The sizes below add up to 29 parts. The rest is for fragmentation and for copies that exist briefly.
+        # The sizes below add up to 28 parts. The rest is for the totals of limits, fragmentation and brief copies.
         part = (config.memory_mib - fixed_mib) * MIB // 32
         transcript_bytes = 8 * part // (1 + workers)
         return cls(
@@ -77,6 +75,5 @@ class MemorySizes(NamedTuple):
             buffer_bytes=3 * part,
             recorder_bytes=part,
             records=part // RECORD_BYTES,
-            limit_bytes=part,
             node_bytes=NODE_MIB * MIB + transcript_bytes + 7 * part,
         )

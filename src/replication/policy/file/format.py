@@ -19,7 +19,6 @@ from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
 from replication.policy.file.hosts import require_host_entry
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
-from replication.schema.voting_rules import MAX_LIMIT_WINDOW_DAYS
 
 BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "shell", "sql", "judge")
 """The names of the built-in checks, which `skip` accepts."""
@@ -43,6 +42,7 @@ DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 MAX_AMOUNT: Final = 10**18
+MAX_LIMIT_WINDOW_DAYS: Final = 366
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?>(?:[^/?#]*@)?)([\w.*-]+\*)(?:[:/?#]|\Z)")
@@ -96,7 +96,7 @@ class LimitTable:
     max: int | float
     """The greatest number of calls, or the greatest total of `sum`."""
     window: str
-    """The length of the window, such as "90m", "24h" or "7d". The voting rule `max_limit_window_days` bounds it."""
+    """The length of the window, such as "90m", "24h" or "7d". The longest is "366d"."""
     sum: str | None = None
     """The amount of a call as a CEL expression, such as "args.amount". By default, the limit counts calls."""
     per: str | None = None

@@ -1,48 +1,38 @@
-"""The limits of a policy file, and what one tool call adds to each. `node.core.limit_counter` keeps the totals.
+"""The limits of a policy file, and what one tool call adds to each. `ledger.totals` keeps the totals.
 
-A limit reads only what the audit log stores of a call, so that a voter can count the call again at any time. Its
-expressions take linear time, because the node evaluates them in its own process.
+A limit's expressions take linear time, because the node evaluates them in its own process.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec import json
 
+from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.formats.tags import PlainView, plain_view
+from replication._util.codec import digest_of
 from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind
 from replication.policy.file.document import Keys
 from replication.policy.file.format import MAX_AMOUNT, LimitTable
-from replication.policy.file.loading import LoadedFile, PolicySet
+from replication.policy.file.loading import LoadedFile
 from replication.policy.file.tool_rules import explain_failure
 from replication.schema.permits import PermitRequest
-from replication.schema.voting_rules import ClusterRules
-
-PLACES: Final = 18
-ONE: Final[int] = 10**PLACES
-"""Amounts are integers in this fraction of one, which makes sums exact and bounds their size."""
+from replication.schema.records import AMOUNT_UNIT, Charge, format_amount
 
 MAX_VALUE_BYTES: Final = 80
 """The length of a value of `per` above which a digest replaces its end."""
 
 _VARIABLES: Final = tuple(variable for variable in CALL_VARIABLES if variable.name not in ("untrusted", "refusals"))
-
-
-class Charge(NamedTuple):
-    """The amount that a call adds to a limit, under one value of `per`. Without `per`, the value is empty."""
-
-    value: str
-    amount: int
 
 
 class AmountError(ValueError):
@@ -92,33 +82,47 @@ class Limit:
 
     @cached_property
     def max(self) -> int:
-        """The greatest total, in units of 1 / `ONE`."""
+        """The greatest total, in units of 1 / `AMOUNT_UNIT`."""
         return math.floor(_scaled(self.settings.max))
 
     @cached_property
     def window_ms(self) -> int:
-        """The time for which an approved call counts."""
+        """The time for which a call counts."""
         return self.settings.window_ms
 
     @cached_property
     def description(self) -> str:
         """The limit in words. It leaves room in the reason of a verdict for the time at which a call fits."""
-        bound = pluralize(self.max // ONE, "call")
+        bound = pluralize(self.max // AMOUNT_UNIT, "call")
         if self.sum is not None:
             bound = f"{format_amount(self.max)} of {_short(self.sum.source)}"
         per = "" if self.per is None else f" per {_short(self.per.source)}"
         return truncate_text(f"{_short(self.tools)}: {bound}{per} in {self.settings.window}", 96)
 
-    def charge(self, call: CallValues | None) -> Charge | None:
-        """Return what a call adds to this limit, or None if that depends on evidence which is missing.
+    @property
+    def agents(self) -> tuple[str, ...]:
+        """The agents that share the limit. "*" stands for the agents of the default file."""
+        return self.file.content.agents or (EVERY_TARGET,)
+
+    @cached_property
+    def id(self) -> str:
+        """The digest of what the limit counts. It omits `max` and `exceeded`, so editing them keeps the totals."""
+        return digest_of((sorted(self.agents), self.tools, self.settings.sum, self.settings.per, self.window_ms))[:32]
+
+    def charge(self, call: CallValues) -> tuple[Charge, str]:
+        """Return what a call adds to this limit, and the call's value of `per`, which is empty without `per`.
 
         Raises:
             AmountError: The call is invalid.
         """
-        if call is None:
-            return Charge("", ONE) if self.sum is None and self.per is None else None
-        value = "" if self.per is None else _value(call.evaluate(self.per))
-        return Charge(value, ONE if self.sum is None else _amount(call.evaluate(self.sum)))
+        try:
+            value = "" if self.per is None else _value(call.evaluate(self.per))
+            units = AMOUNT_UNIT if self.sum is None else _amount(call.evaluate(self.sum))
+        except AmountError as error:
+            raise AmountError(f"the limit {self.name} {error}") from error
+        per = "" if self.per is None else sha256(f"{self.id} {value}".encode()).hexdigest()[:32]
+        amounts = format_amount(units), format_amount(self.max)
+        return Charge(self.id, self.window_ms, *amounts, per, self.settings.exceeded), value
 
 
 def compile_limits(file: LoadedFile) -> Iterator[Limit]:
@@ -129,24 +133,6 @@ def compile_limits(file: LoadedFile) -> Iterator[Limit]:
             name = f"{Path(file.path).name}:{tools}" + (f"#{index + 1}" if len(table.limits) > 1 else "")
             amount = _compile(file, (*keys, "sum"), settings.sum)
             yield Limit(name, file, tools, settings, amount, _compile(file, (*keys, "per"), settings.per))
-
-
-def require_windows(policy_set: PolicySet | None, rules: ClusterRules, exempt: Collection[LimitTable]) -> None:
-    """Raise `PolicyError` if a limit outside `exempt` needs calls that the voting rules do not keep."""
-    for file in () if policy_set is None else policy_set.files:
-        for limit in compile_limits(file):
-            if limit.window_ms > rules.max_limit_window_ms and limit.settings not in exempt:
-                message = (
-                    f'window = "{limit.settings.window}" exceeds the voting rule max_limit_window_days = '
-                    f"{rules.max_limit_window_days}; shorten it, or raise the rule with `acp admin rules propose`"
-                )
-                raise file.error(("tools", limit.tools, "limit"), message)
-
-
-def format_amount(amount: int) -> str:
-    """Return an amount as an exact decimal number without an exponent."""
-    whole, fraction = divmod(amount, ONE)
-    return f"{whole}.{fraction:0{PLACES}}".rstrip("0").rstrip(".")
 
 
 def _compile(file: LoadedFile, keys: Keys, source: str | None) -> Expression | None:
@@ -165,7 +151,7 @@ def _compile(file: LoadedFile, keys: Keys, source: str | None) -> Expression | N
 
 def _scaled(number: float) -> Fraction:
     """Scale the decimal number that was written, such as 0.1, instead of the nearest binary number."""
-    return Fraction(repr(number)) * ONE
+    return Fraction(repr(number)) * AMOUNT_UNIT
 
 
 def _amount(number: Any) -> int:

@@ -47,8 +47,6 @@ class Ballot:
 
 def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) -> bool:
     """Return whether a proposal waits for a user's vote or, if the user has no vote, for any human."""
-    if proposal.is_automatic_call:
-        return False
     if user.approver and not vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
         return False
     return not user.identities or any(find_vote(proposal, name) is None for name in user.identities)

@@ -240,8 +240,6 @@ def vote_disabled_reason(
     """Explain why a user cannot vote on a proposal now, or return "" if the user can vote."""
     if proposal.decided:
         return "Voting has ended."
-    if proposal.is_automatic_call:
-        return "The voters decide this call without an approver."
     vote = find_vote(proposal, voter)
     if vote is not None and not may_change:
         return f"{voter} has already voted, and this cluster does not allow vote changes."

@@ -17,6 +17,7 @@ from replication.schema.records import (
     Approval,
     ApprovedChange,
     AuditEventType,
+    ChargedCall,
     ClockRepaired,
     CommittedBallot,
     Data,
@@ -38,7 +39,7 @@ from replication.schema.records import (
     Vote,
     seconds,
 )
-from replication.ui.text.calls import render_restriction
+from replication.ui.text.calls import render_name, render_restriction
 from replication.ui.text.describe import describe_change, describe_target, device_text, fingerprint
 from replication.ui.text.labels import label
 from replication.verify.checkpoint import ExportedBlock, StateLine
@@ -133,6 +134,9 @@ def summarize_entry(entry: Entry) -> str:
             return "joins with a new database"
         case Equivocation(accused=accused) as evidence:
             return f"{accused} {describe_equivocation(evidence)}"
+        case ChargedCall(agent=agent, tool=tool, charges=charges):
+            amounts = ", ".join(f"{charge.amount} toward {charge.max}" for charge in charges)
+            return concat(amounts, ": ", render_name(tool), " by ", describe_target(agent))
         case ClockRepaired():
             return "block time follows the voters' clocks again"
         case ApprovedChange() as change:

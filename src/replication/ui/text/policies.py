@@ -5,7 +5,7 @@ Each value is one node's claim, so its length is limited here. The caller escape
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from replication._util.plural import pluralize
@@ -79,3 +79,10 @@ def problems_by_nodes(policies: Mapping[str, PolicyInfo]) -> dict[PolicyProblem,
 
 def _clip(text: str, limit: int = MAX_ERROR_CHARACTERS) -> str:
     return text.rstrip(".") if len(text) <= limit else f"{text[:limit]}…"
+
+
+def describe_new_limits(names: Iterable[str]) -> list[str]:
+    """Return a sentence for each distinct limit that a change of policy starts from zero."""
+    return [
+        f"The limit {name} starts from zero, because it is new or counts differently." for name in sorted(set(names))
+    ]

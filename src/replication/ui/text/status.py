@@ -288,6 +288,8 @@ def no_quorum_reason(tally: TallyInfo) -> str:
         return "a clock repair ended all open proposals; propose it again if it is still needed"
     if tally.cause == TallyCause.GRANT_ENDED:
         return "the call rested on a grant that was revoked or has expired; if the agent still waits, it asks again"
+    if tally.cause == TallyCause.LIMIT:
+        return "the call no longer fit a limit when it was approved, so it did not run"
     if tally.cause == TallyCause.BLOCKED:
         return f"the call was closed by {tally.blocked_by}, which quarantined or terminated the agent"
     if not tally.quorum_met:

@@ -1,4 +1,4 @@
-"""The page that shows what is used, reserved and left of each limit.
+"""The page that shows what is used and left of each limit.
 
 Totals change with every call, so the voters of a busy cluster rarely report the same. The page therefore combines their
 reports instead of waiting for f + 1 equal ones.
@@ -41,22 +41,15 @@ class Totals(NamedTuple):
 
     value: str
     used: Decimal
-    reserved: Decimal
     left: Decimal
 
 
 @dataclass(frozen=True, slots=True)
 class ShownLimit:
-    """A limit that more than f voters report.
-
-    Attributes:
-        totals: The totals that more than f voters know, fullest first.
-        problems: The reason why a voter does not know the totals, by voter.
-    """
+    """A limit that more than f voters report, with the totals that more than f voters list, fullest first."""
 
     definition: Definition
     totals: list[Totals]
-    problems: dict[str, str]
 
 
 def combine(reports: Mapping[str, Sequence[LimitUsage]], max_faulty: int) -> tuple[list[ShownLimit], list[str]]:
@@ -67,15 +60,11 @@ def combine(reports: Mapping[str, Sequence[LimitUsage]], max_faulty: int) -> tup
     shown = []
     for definition in sorted(confirmed):
         by_value: dict[str, list[LimitUsage]] = {}
-        problems = {}
-        for voter, limits in grouped.items():
-            for usage in limits.get(definition, {}).values():
-                if usage.problem:
-                    problems[voter] = usage.problem
-                else:
-                    by_value.setdefault(usage.value, []).append(usage)
+        for limits in grouped.values():
+            for digest, usage in limits.get(definition, {}).items():
+                by_value.setdefault(digest, []).append(usage)
         totals = [_totals(usages, max_faulty) for usages in by_value.values() if len(usages) > max_faulty]
-        shown.append(ShownLimit(definition, sorted(totals, key=lambda item: (item.left, item.value)), problems))
+        shown.append(ShownLimit(definition, sorted(totals, key=lambda item: (item.left, item.value))))
     return shown, [voter for voter, limits in grouped.items() if limits.keys() != confirmed]
 
 
@@ -84,7 +73,7 @@ def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, L
     limits: dict[Definition, dict[str, LimitUsage]] = {}
     for usage in usages:
         definition = Definition(usage.agents, usage.description, usage.per, Decimal(usage.max), usage.exceeded)
-        limits.setdefault(definition, {})[usage.value] = usage
+        limits.setdefault(definition, {})[usage.value_digest] = usage
     return limits
 
 
@@ -94,10 +83,10 @@ def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> Totals:
     With fewer reports, skip fewer, so that a faulty voter cannot hide usage.
     """
     skipped = min(max_faulty, len(usages) - max_faulty - 1)
+    [(value, count)] = Counter(usage.value for usage in usages).most_common(1)
     return Totals(
-        usages[0].value,
+        value if count > max_faulty else f"#{usages[0].value_digest[:12]}",
         used=sorted((Decimal(usage.used) for usage in usages), reverse=True)[skipped],
-        reserved=sorted((Decimal(usage.reserved) for usage in usages), reverse=True)[skipped],
         left=sorted(Decimal(usage.left) for usage in usages)[skipped],
     )
 

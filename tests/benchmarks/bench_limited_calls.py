@@ -1,6 +1,6 @@
 """Measures the blocks, the latency and the rate of calls within a limit, on a real cluster with four nodes.
 
-Usage: `python -m tests.benchmarks.bench_automatic_calls [SECONDS]`
+Usage: `python -m tests.benchmarks.bench_limited_calls [SECONDS]`
 
 All callers are one agent behind one sidecar. The rows without a limit show an ordinary permit under the same machine
 load. The blocks include those that commit the voters' verdict roots.
