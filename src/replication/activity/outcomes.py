@@ -41,7 +41,7 @@ class Outcome(StrEnum):
     AGENT_STOPPED = "agent_stopped"
     """A quarantine or a termination of the agent closed the review."""
     CANCELED = "canceled"
-    """The review rested on a grant that was revoked or has expired."""
+    """The review rested on a grant that has ended, or the call no longer fit a limit when it was approved."""
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"

@@ -232,7 +232,7 @@ class ApprovalService:
             if outcome.reason != Reason.AUDIT_LOG_QUOTA_EXCEEDED or _fits_elsewhere(state, proposal):
                 return self._not_proposed(outcome)
             # The account's open calls return their deposits when they end. Without any, a retry would not help.
-            has_deposits = used_slots(state, proposal)[quota_keys(proposal)[-1]]
+            has_deposits = state.pending_calls[quota_keys(proposal)[-1]]
             return _unproposed(outcome.message, is_full=True) if has_deposits else self._ended(outcome.message)
         return proposal, disclosure
 
