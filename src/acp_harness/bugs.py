@@ -431,7 +431,7 @@ BUGS: Final = (
     _bug("repair-keeps-block-time", "block time stays ahead after a clock repair", f"{DEPLOYMENT}clocks ahead",
          ("ledger/state.py", "return self.begins_epoch and self.epoch.repaired == self.epoch.number", "return False")),
     _bug("doctor-skips-gate-check", "the doctor accepts a status list that is dated in the future", f"{DEPLOYMENT}clocks ahead",
-         ("ui/doctor.py", "    sync.clock.require_fresh(report)\n", "")),
+         ("ui/doctor.py", "    require_fresh(report)\n", "")),
     _bug("doctor-skips-admission", "the doctor does not learn what the ledger would refuse", f"{DEPLOYMENT}full audit log",
          ("node/core/dry_run.py", "return tuple(found.values())", "return ()")),
     _bug("roles-unchecked", "any TLS certificate may call any RPC", f"{DEPLOYMENT}viewer takes slots",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import subprocess
 import sys
 from functools import lru_cache
@@ -15,10 +16,12 @@ from functools import lru_cache
 import pytest
 
 from acp_harness.simulation.deployment.agents import Agents
-from acp_harness.simulation.deployment.cluster import Cluster
+from acp_harness.simulation.deployment.attackers import VICTIM
+from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, Cluster
+from acp_harness.simulation.deployment.outcomes import Outcomes
+from acp_harness.simulation.deployment.process import RunEnded
 from acp_harness.simulation.deployment.runs import PLANS, Plan, run_plan
 from replication.api.methods import CALLS
-from replication.schema.epochs import RepairClock
 
 pytestmark = pytest.mark.slow
 
@@ -105,30 +108,37 @@ def test_deployment_in_another_process_with_another_hash_seed_has_the_same_trace
     assert digest.strip() == run_once(plan, FIRST).digest
 
 
-@pytest.mark.parametrize("step_seconds", [90, pytest.param(86_400, marks=pytest.mark.slow)])
-def test_doctor_on_a_node_names_the_repair_while_only_gates_remember_a_false_time(
-    step_seconds: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("restarts", [False, True])
+def test_clock_step_of_five_minutes_heals_within_six_without_a_vote(
+    restarts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The nodes' status lists are correct again, because the short step has passed or no block had the long one."""
-    observed = []
+    observed = list[object]()
 
     def observe(cluster: Cluster, agents: Agents) -> None:
         findings = cluster.acp("doctor", "--node-dir", cluster.nodes["node-1"].directory)
-        status = agents.sidecar.process.execute(agents.sidecar.gate.check_all)
-        observed.append((status.allowed, "acp admin repair-clock" in findings))
+        runs = agents.sidecar.process.finish(agents.attempt_once(agents.new_call(VICTIM, ALLOWED_TOOL)))
+        observed.append((runs, bool(re.search(r"wait \d+ seconds", findings)), "repair-clock" in findings))
 
     def step_clocks(cluster: Cluster, agents: Agents) -> None:
-        for error_ms in 1000 * step_seconds, 0:
+        for error_ms in 300_000, 0:
             for process in cluster.processes:
                 process.clock_error_ms = error_ms
-            cluster.humans.block(8)
-        observe(cluster, agents)  # The verdicts on the probe cause a block.
-        cluster.humans.block(100)
+            corrected_us = cluster.engine.now_us
+            agents.work(8)  # The reviews put the false time into blocks.
+            cluster.humans.block(15)
+        if restarts:
+            for node in cluster.nodes.values():
+                node.restart()
+            agents.sidecar.process.kill()
+            agents.sidecar.start()
+        cluster.humans.block(15)
         observe(cluster, agents)
-        cluster.humans.finish(cluster.govern(RepairClock()))
-        cluster.humans.block(5)
+        cluster.humans.block(300 - (cluster.engine.now_us - corrected_us) / 1e6)
         observe(cluster, agents)
+        Outcomes(cluster, agents, "bob").check(may_need_remedy=False)
+        observed.append(cluster.engine.now_us - corrected_us < 360e6)
+        raise RunEnded
 
-    monkeypatch.setitem(PLANS, "idle step", Plan(step_clocks))
-    assert run_plan("idle step", FIRST).violations == ()
-    assert observed == [(False, True), (False, True), (True, False)]
+    monkeypatch.setitem(PLANS, "small step", Plan(step_clocks))
+    assert run_plan("small step", FIRST).violations == ()
+    assert observed == [(False, True, False), (True, False, False), True]

@@ -11,7 +11,7 @@ from tests.support.ledger_builder import LedgerBuilder, certify
 
 from replication._util.codec import encode
 from replication.gate import cache
-from replication.gate.cache import StatusListCache, StatusListClock
+from replication.gate.cache import StatusListCache
 from replication.schema.records import HeadAttestation, Header, QuorumCertificate, Signed
 from replication.schema.status_list import StatusList, bucket_of
 from replication.storage.status_list_files import StatusListFiles
@@ -71,4 +71,4 @@ def write_status_list(files: dict[str, bytes], directory: Path) -> None:
     """Write status list files to a directory without verifying them."""
     directory.mkdir(exist_ok=True)
     others = {name: raw for name, raw in files.items() if name != HEAD_FILE}
-    StatusListCache(directory).write(files[HEAD_FILE], others, StatusListClock())
+    StatusListCache(directory).write(files[HEAD_FILE], others)

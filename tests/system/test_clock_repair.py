@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -132,11 +133,35 @@ def test_repair_after_a_wrong_clock_at_boot_and_a_restart_restores_service(clust
     cluster.verify()
 
 
-def test_doctor_names_the_repair_if_only_the_sidecar_remembers_a_false_time(cluster: Cluster) -> None:
+def test_false_time_in_no_block_is_forgotten_when_the_nodes_restart(cluster: Cluster) -> None:
     up(cluster)
     gate = Gate.from_directory(cluster.directory)
     set_clocks(cluster, 1)
     until(lambda: not gate.check_all().allowed, "a quorum has attested the false time")
+    cluster.acp("down")
     set_clocks(cluster, 0)
+    up(cluster)
+    assert call(cluster, "read", "after") == "allowed"
+    assert gate.check_all().allowed
+
+
+def test_clock_step_of_70_seconds_heals_without_a_vote(cluster: Cluster) -> None:
+    up(cluster)
+    gate = Gate.from_directory(cluster.directory)
+    os.truncate(cluster.directory.with_name("offset"), 70)
     cluster.decide("suspect")
-    repair(cluster)
+    assert call(cluster, "read", "ahead") == "allowed"
+    assert not gate.check_all().allowed
+    set_clocks(cluster, 0)
+    cluster.acp("down")
+    assert "wait" in up(cluster)
+    advice = run_acp("doctor", "--node-dir", str(cluster.node_dir("node-1")), "--json").out
+    assert re.search(r"wait \d+ seconds", advice)
+    assert "repair-clock" not in advice
+
+    until(lambda: gate.check_all().allowed, "the false time has passed", seconds=70)
+
+    assert call(cluster, "read", "after") == "allowed"
+    approve(cluster, call(cluster, "pay", "reviewed"))
+    until(lambda: call(cluster, "pay", "reviewed") == "allowed", "the approval is redeemed", seconds=60)
+    assert call(cluster, "read", "held", "suspect") == "denied"

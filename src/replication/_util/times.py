@@ -15,9 +15,6 @@ _UNIT_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w":
 _PART: Final = re.compile(r"([0-9]{1,9})([smhdw])")
 _AGE: Final = re.compile(f"(?:{_PART.pattern})+")
 
-# CLOCK_BOOTTIME includes time spent suspended.
-_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
 
 class _ClockOffset(threading.local):
     nanoseconds = 0
@@ -35,14 +32,6 @@ def host_time_ns() -> int:
 def host_time_ms() -> int:
     """Return the host's time in milliseconds since the Unix epoch."""
     return host_time_ns() // 1_000_000
-
-
-def steady_ms() -> float:
-    """Return the time of a monotonic clock in milliseconds.
-
-    The clock is slowed by 0.1%, which exceeds any realistic drift, so that it never runs ahead of the cluster's time.
-    """
-    return time.clock_gettime(_STEADY_CLOCK) * 999
 
 
 def parse_duration_ms(text: str, option: str) -> int:

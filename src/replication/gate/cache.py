@@ -1,4 +1,4 @@
-"""The status list cache on a host, and the clock that measures the age of a status list.
+"""The status list cache on a host, and the check of the age of a status list.
 
 `acp sidecar` writes the cache directory, and gates read it.
 """
@@ -7,18 +7,14 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import math
 import os
 import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache
-from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from replication._util.times import steady_ms
 from replication.errors import OperatorError
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
@@ -31,11 +27,8 @@ Readers and HTTP caches may still use an older head file.
 MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
 """The total size of unreferenced files above which the oldest are deleted early, so that they cannot fill the disk."""
 
-CLOCK_FILE: Final = ".clock"
-"""The file in which the writer saves its `StatusListClock` for newly started gates. It is valid on this host only."""
-
-MAX_CLOCK_BYTES: Final = 256
-"""The number of bytes that are read from `CLOCK_FILE`."""
+MAX_WAIT_SECONDS: Final = 900
+"""The longest time that operators are told to wait for a false time to pass. A clock repair ends all grants."""
 
 
 class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
@@ -66,94 +59,55 @@ def wall_ms() -> float:
     return time.time() * 1000
 
 
-class StatusListClock:
-    """A clock that measures the age of a status list and cannot be fooled by setting the host's clock back.
+def age_seconds(report: StatusListReport) -> float:
+    """Return the age of a verified status list in seconds, by the host's clock."""
+    return (wall_ms() - report.time_ms) / 1000
 
-    Each verified status list proves that its timestamp has passed, and a monotonic clock measures the time since then.
-    The age is the greater of this estimate and the age by the wall clock. Setting the host's clock back therefore helps
-    neither a mirror that stops updating nor one that replays old status lists in order. A reboot resets the estimate.
-    A clock repair starts a new estimate.
+
+def require_fresh(report: StatusListReport) -> None:
+    """Check that a status list is neither older than the voting rules allow nor dated in the future.
+
+    Raises:
+        StatusListUnusableError: The status list is too old, or too far ahead of the host's clock.
     """
-
-    def __init__(self) -> None:
-        self._offsets_ms = {0: -math.inf}
-        """A lower bound on how far the cluster's time is ahead of `steady_ms`, by `Epoch.repaired`.
-
-        The most recently advanced bound is last.
-        """
-
-    def observe(self, report: StatusListReport) -> None:
-        """Advance the clock to the timestamp of a verified status list."""
-        self._advance(report.epoch.repaired, report.time_ms - steady_ms())
-
-    def _advance(self, repaired: int, offset_ms: float) -> None:
-        # Modify a copy, because other threads that use the same gate may be reading the dictionary.
-        offsets_ms = self._offsets_ms.copy()
-        offsets_ms[repaired] = max(offsets_ms.pop(repaired, -math.inf), offset_ms)
-        self._offsets_ms = offsets_ms
-
-    def _proven_ms(self, report: StatusListReport) -> float:
-        return steady_ms() + self._offsets_ms.get(report.epoch.repaired, -math.inf)
-
-    def age_seconds(self, report: StatusListReport) -> float:
-        """Return the age of a verified status list in seconds."""
-        return (max(wall_ms(), self._proven_ms(report)) - report.time_ms) / 1000
-
-    def require_fresh(self, report: StatusListReport) -> None:
-        """Check that a status list is neither older than the voting rules allow nor dated in the future.
-
-        Raises:
-            StatusListUnusableError: The status list is too old, or too far ahead of the host's clock.
-        """
-        rules = report.epoch.rules
-        age = self.age_seconds(report)
-        is_stale = age * 1000 > rules.max_status_list_age_ms
-        # If an earlier status list was dated in the future, a correct one looks stale. Report that case as "ahead".
-        ahead_ms = (self._proven_ms(report) if is_stale else report.time_ms) - wall_ms()
-        # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound
-        # behind them.
-        if ahead_ms > 2 * rules.max_clock_skew_ms:
-            raise StatusListUnusableError(
-                "ahead",
-                f"the status list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Correct the host's clock. If "
-                "it is correct, the nodes' clocks were ahead: correct them, and run `acp admin repair-clock`",
-            )
-        if not report.time_ms:
-            raise StatusListUnusableError("stale", "a clock repair has voided the status list. Wait for the next one")
-        if is_stale:
-            raise StatusListUnusableError(
-                "stale",
-                (
-                    f"the status list is {age:.0f} s old, and the limit is "
-                    f"{rules.max_status_list_age_ms / 1000:g} s. Check the log of acp sidecar, the output "
-                    "of acp doctor, and this host's clock"
-                ),
-            )
-
-    def load(self, directory: StatusListCache) -> None:
-        """Restore the clock offset that was saved in the cache directory, unless the host has rebooted since.
-
-        This can only increase a measured age.
-        """
-        with suppress(OSError, ValueError):
-            saved = _read_regular_file(directory.path / CLOCK_FILE, MAX_CLOCK_BYTES)
-            boot, repaired, offset_ms = saved.decode("ascii").split()
-            if boot == _boot_id():
-                self._advance(int(repaired), float(offset_ms))
-
-    @property
-    def text(self) -> bytes:
-        """The clock's state as text, which is saved in `CLOCK_FILE` and restored by `load`."""
-        repaired, offset_ms = next(reversed(self._offsets_ms.items()))
-        return f"{_boot_id()} {repaired} {offset_ms}".encode()
+    rules = report.epoch.rules
+    age = age_seconds(report)
+    # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound behind
+    # them.
+    if -age > 2 * rules.max_clock_skew_ms / 1000:
+        raise ahead_error(-age, "this host's")
+    if not report.time_ms:
+        raise StatusListUnusableError("stale", "a clock repair has voided the status list. Wait for the next one")
+    if age > rules.max_status_list_age_ms / 1000:
+        raise StatusListUnusableError(
+            "stale",
+            f"the status list is {age:.0f} s old, and the limit is {rules.max_status_list_age_ms / 1000:g} s. Check "
+            "the log of acp sidecar, the output of acp doctor, and this host's clock",
+        )
 
 
-@cache
-def _boot_id() -> str:
-    """Return an ID of the host's current boot, or an empty string if there is none. `CLOCK_FILE` is then ignored."""
-    with suppress(OSError):
-        return sha256(Path("/proc/sys/kernel/random/boot_id").read_bytes()).hexdigest()
-    return ""
+def ahead_error(seconds: float, whose: str) -> StatusListUnusableError:
+    """Return the error for a status list that is dated in the future. Its first sentence is followed by the fix."""
+    fix = f"wait {seconds:.0f} seconds" if seconds <= MAX_WAIT_SECONDS else "run `acp admin repair-clock`"
+    return StatusListUnusableError(
+        "ahead",
+        f"the status list is {seconds:.0f} s ahead of {whose} clock. Correct the clocks of this host and of the nodes. "
+        f"If the problem remains, {fix}",
+    )
+
+
+def preference(report: StatusListReport) -> tuple[int, int, bool, int]:
+    """Return a sort key that is greater for the status list that a host should keep.
+
+    A later block always wins. Of two lists for the same block, which have the same content, a usable one wins.
+    Otherwise a list with a false time would block the agents of an idle cluster even after the nodes had forgotten it.
+    """
+    epoch, height, time_ms = report.rank
+    try:
+        require_fresh(report)
+    except StatusListUnusableError:
+        return epoch, height, False, time_ms
+    return epoch, height, True, time_ms
 
 
 def file_version(path: str) -> tuple[int, int, int] | None:
@@ -231,7 +185,7 @@ class StatusListCache:
             self._written = {path.name: () for path in self.path.iterdir() if IMMUTABLE_FILE.fullmatch(path.name)}
             yield
 
-    def write(self, head: bytes, files: Mapping[str, bytes], clock: StatusListClock) -> None:
+    def write(self, head: bytes, files: Mapping[str, bytes]) -> None:
         """Write a status list to the cache directory.
 
         Only missing or modified files are written. The head file, which refers to the other files, is written last.
@@ -244,7 +198,6 @@ class StatusListCache:
                 if self._written.get(name, ()) != file_version(f"{self.path}/{name}"):
                     self._replace(name, raw)
                     self._written[name] = file_version(f"{self.path}/{name}")
-            self._replace(CLOCK_FILE, clock.text)
             self._replace(HEAD_FILE, head)
             self._retire(files, KEEP_SECONDS)
         except OSError as error:
@@ -269,7 +222,7 @@ class StatusListCache:
         draft.replace(self.path / name)
 
     def _retire(self, referenced: Collection[str], keep_seconds: float) -> None:
-        now_ms = steady_ms()
+        now_ms = 1000 * time.monotonic()
         for name in self._written:
             self._retired_bytes -= self._retired.pop(name, (0, 0))[1]
         for name in self._written.keys() - referenced:

@@ -14,7 +14,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name,
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
-from replication.gate.cache import StatusListCache, StatusListClock, file_version
+from replication.gate.cache import StatusListCache, age_seconds, file_version, preference, require_fresh
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import VerdictValue
@@ -152,7 +152,6 @@ class Gate:
         self.genesis = genesis
         self._directory = StatusListCache(Path(directory))
         self._head_path = os.fspath(self._directory.path / HEAD_FILE)
-        self._clock = StatusListClock()
         # Each of these attributes is replaced as a whole, so that no thread sees a partial update.
         self._epochs = "", EpochChain(genesis)
         self._head: tuple[object, StatusListReport] | None = None
@@ -233,7 +232,7 @@ class Gate:
         Returns:
             The age in seconds, or None if the gate has not verified a status list yet.
         """
-        return None if self._head is None else self._clock.age_seconds(self._head[1])
+        return None if self._head is None else age_seconds(self._head[1])
 
     def _check(self, name: str) -> GateResult:
         try:
@@ -254,9 +253,9 @@ class Gate:
         head = self._head
         if head is None or version is None or version != head[0]:
             report = self._read_head()
-            head = version, report if head is None or report.rank > head[1].rank else head[1]
+            head = version, report if head is None or preference(report) > preference(head[1]) else head[1]
             self._head = head
-        self._clock.require_fresh(head[1])
+        require_fresh(head[1])
         return head[1]
 
     def _read_head(self) -> StatusListReport:
@@ -266,10 +265,7 @@ class Gate:
             epochs = epochs.copy()
             epochs.learn(EpochChain.read(self._directory.read(file_name("epochs", head.epochs)), self.genesis))
             self._epochs = head.epochs, epochs
-        report = verify_head(head, epochs)
-        self._clock.load(self._directory)
-        self._clock.observe(report)
-        return report
+        return verify_head(head, epochs)
 
     def _contents_of(self, root: str) -> _Contents:
         contents = self._contents

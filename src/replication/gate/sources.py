@@ -68,10 +68,10 @@ class DirectorySource(StatusListSource):
 
     def __init__(self, directory: StatusListCache) -> None:
         self.name = str(directory.path)
-        self.directory = directory
+        self._directory = directory
 
     async def get(self, name: str) -> bytes:
-        return self.directory.read(name)
+        return self._directory.read(name)
 
 
 class NodeSource(StatusListSource):

@@ -20,7 +20,7 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication.errors import CallerError, ReplicationError
-from replication.gate.cache import StatusListCache, StatusListClock, StatusListUnusableError
+from replication.gate.cache import StatusListCache, StatusListUnusableError, age_seconds, preference, require_fresh
 from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
 from replication.schema.status_list import Item, PendingAction, Split
@@ -89,7 +89,6 @@ class StatusListSync:
             raise CallerError(f"{pin!r:.100} is not a valid epoch. Use NUMBER:DIGEST, from acp status --epoch-pin.")
         self.known = EpochChain(genesis)
         self.report: StatusListReport | None = None
-        self.clock = StatusListClock()
         self.sources: dict[str, Progress] = {}
         self.changed = asyncio.Event()
         """An event that is set whenever a source returns a new status list that verifies."""
@@ -113,7 +112,7 @@ class StatusListSync:
         if self.report is None:
             return StatusListUnusableError("missing", "no source has returned a valid status list")
         try:
-            self.clock.require_fresh(self.report)
+            require_fresh(self.report)
         except StatusListUnusableError as error:
             return error
         return self._unwritten
@@ -148,7 +147,6 @@ class StatusListSync:
         """Load the status list from the cache directory, so that no source can roll it back after a restart."""
         if self._directory is None:
             return
-        self.clock.load(self._directory)
         for path in self._directory.path.glob(file_name("epochs", "*")):  # Even if the head file is lost.
             with suppress(ReplicationError):
                 self.known.learn(self._read_epochs(self._directory.read(path.name)))
@@ -177,7 +175,6 @@ class StatusListSync:
         report = verify_head(head, epochs)
         self.known.learn(epochs)
         if self._is_newest(report):
-            self.clock.observe(report)
             items = await self._fetch_list(progress, report.root)
             if self._is_newest(report):  # Another source may have delivered a newer version meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
@@ -194,9 +191,9 @@ class StatusListSync:
         return epochs
 
     def _is_newest(self, report: StatusListReport) -> bool:
-        """Return whether a status list is at least as new as the current one."""
+        """Return whether a status list should replace the current one."""
         is_current = report.epoch.number == self.known.latest.number
-        return is_current and (self.report is None or report.rank >= self.report.rank)
+        return is_current and (self.report is None or preference(report) >= preference(self.report))
 
     async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
         """Download all files of the status list whose root digest is `root` into `progress.files`.
@@ -247,7 +244,7 @@ class StatusListSync:
         self._unwritten = None
         try:
             if self._directory is not None:
-                self._directory.write(head, files, self.clock)
+                self._directory.write(head, files)
         except StatusListUnusableError as error:
             self._unwritten = error
             raise
@@ -294,7 +291,7 @@ class StatusListSync:
         if problem is not None and problem.cause != before:
             _log.error("the status list from %s is unusable, so gates block all agents: %s", names, problem)
         elif problem is None and before != "" and self.report is not None:
-            _log.info("the status list from %s is up to date (%.0f s old)", names, self.clock.age_seconds(self.report))
+            _log.info("the status list from %s is up to date (%.0f s old)", names, age_seconds(self.report))
         return "" if problem is None else problem.cause
 
 

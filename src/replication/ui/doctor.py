@@ -26,7 +26,6 @@ from replication.admin.doctor.checks import (
 )
 from replication.admin.doctor.doctor_outcomes import (
     NODE_ADVICE,
-    diagnose_false_time,
     diagnose_refusals,
     diagnose_reported_ages,
     unusable_status_list,
@@ -46,7 +45,8 @@ from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInf
 from replication.client import AsyncClient, ClientConfig, Endpoint
 from replication.client.status import merge
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
-from replication.gate.sources import DirectorySource, NodeSource, StatusListSource
+from replication.gate.cache import age_seconds, require_fresh
+from replication.gate.sources import NodeSource, StatusListSource
 from replication.gate.sync import Progress, StatusListSync
 from replication.permits.transport import verdict_seconds
 from replication.schema.epochs import Voter
@@ -79,8 +79,6 @@ async def examine_cluster(
     if config.genesis is None:
         note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
         findings += diagnose_reported_ages(observed.statuses)
-    else:
-        findings += diagnose_false_time(observed.statuses, observed.epoch or config.genesis.epoch)
     online = _online_endpoints(config, observed)
     return findings + await check_node_lists(config, online, seconds), online
 
@@ -169,14 +167,12 @@ async def pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, 
         ReplicationError: The source failed, or a gate would reject the status list.
     """
     sync = StatusListSync(genesis)
-    if isinstance(source, DirectorySource):  # Its gates also remember the times of earlier lists.
-        sync.clock.load(source.directory)
     try:
         report = await sync.pull(Progress(source))
     finally:
         await source.reset()
-    sync.clock.require_fresh(report)
-    return sync.clock.age_seconds(report), report.epoch.rules.max_status_list_age_ms / 1000
+    require_fresh(report)
+    return age_seconds(report), report.epoch.rules.max_status_list_age_ms / 1000
 
 
 async def collect_observations(config: ClientConfig, seconds: float, note: Note) -> Observations:

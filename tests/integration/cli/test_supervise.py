@@ -470,7 +470,7 @@ def test_supervise_with_blocked_stderr_still_terminates_program(
 def test_supervise_with_fifos_in_gate_directory_still_sees_hold(
     fleet: Fleet, start_supervised: Callable[..., Supervisor]
 ) -> None:
-    plant = "for name in .clock head.json; do mkfifo fifo; mv fifo gate/$name; done; sleep 600"
+    plant = "mkfifo fifo; mv fifo gate/head.json; sleep 600"
     process = start_supervised("sh", "-c", plant, options=("--grace", "600"))
     assert process.stderr
     assert any("suspended agent-7" in line for line in process.stderr)

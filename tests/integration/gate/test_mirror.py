@@ -18,13 +18,13 @@ BUCKET = f"bucket-{'0' * 64}.json"
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     (tmp_path / "list").mkdir()
-    for name in ("list/head.json", f"list/{BUCKET}", "list/.clock", "list/notes.json", "head.json"):
+    for name in ("list/head.json", f"list/{BUCKET}", "list/.lock", "list/notes.json", "head.json"):
         (tmp_path / name).write_text(name)
     return tmp_path / "list"
 
 
 @pytest.mark.parametrize(
-    "path", ["/", "/.clock", "/notes.json", "/../head.json", f"/{BUCKET}/../../head.json", f"/bucket-{'1' * 64}.json"]
+    "path", ["/", "/.lock", "/notes.json", "/../head.json", f"/{BUCKET}/../../head.json", f"/bucket-{'1' * 64}.json"]
 )
 def test_mirror_for_file_outside_status_list_returns_not_found(directory: Path, path: str) -> None:
     assert respond(directory, "GET", path, "") == (HTTPStatus.NOT_FOUND, {}, b"")

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -117,7 +118,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None)
     with asyncio.Runner() as runner:
         host = Host(tmp_path, runner)
         monkeypatch.setattr(cache, "wall_ms", lambda: host.now_ms - host.set_back_ms)
-        monkeypatch.setattr(cache, "steady_ms", lambda: host.now_ms - START_MS)
+        monkeypatch.setattr(cache, "time", SimpleNamespace(monotonic=lambda: (host.now_ms - START_MS) / 1000))
         monkeypatch.setattr(sync, "POLL_SECONDS", 0.01)
         host.restart()
         yield host
@@ -324,27 +325,33 @@ def test_future_timestamp_from_retired_keys_does_not_block_agents(host: Host) ->
     assert host.status() == "active"
 
 
-def test_replayed_status_lists_stay_stale_when_host_clock_is_set_back(host: Host) -> None:
-    """A mirror withholds status lists for an hour, then replays them to a host whose clock is an hour behind."""
-    host.pull(first := host.publish())
-    assert host.status() == "active"
-    held_back = [first, *(host.publish(after_seconds=10) for _ in range(3))]
-    host.publish("quarantine agent-7", after_seconds=3600 - 30)
-    host.set_back_ms = 3_600_000
-    for files in held_back:
-        assert (host.pull(files), host.status()) == ("", UNVERIFIABLE)
-        assert host.gate.age_seconds() == 3600
-        host.now_ms += 10_000
-        host.restart()
-
-
-def test_gate_without_usable_clock_file_measures_elapsed_time_itself(host: Host) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_gate_after_a_false_time_works_once_that_time_has_passed(host: Host, restarts: bool) -> None:
+    host.now_ms += 300_000
     host.pull(host.publish())
-    (host.directory / cache.CLOCK_FILE).write_text("another-boot 1e15")
     assert host.status() == "active"
-    host.now_ms = host.now_ms + 61_000
-    host.set_back_ms = 61_000
-    assert not host.gate.check("agent-7").allowed
+    host.now_ms -= 300_000
+    for seconds, status in (280, UNVERIFIABLE), (20, "active"):
+        if restarts:
+            host.restart()
+        host.now_ms += 1000 * seconds
+        assert host.status() == status
+    host.pull(host.publish(after_seconds=100))
+    assert host.status() == "active"
+
+
+def test_list_with_a_false_time_yields_to_a_usable_list_only_of_the_same_block(host: Host) -> None:
+    """Nodes forget their attestations when they restart, and an idle cluster has no next block."""
+    false = host.publish(after_seconds=86_400)
+    host.pull(false)
+    host.now_ms -= 86_400_000
+    assert host.status() == UNVERIFIABLE
+    for files in host.publish(), false:
+        assert (host.pull(files), host.status()) == ("", "active")
+
+    hold = host.publish("quarantine agent-7", after_seconds=86_400)
+    host.now_ms -= 86_400_000
+    assert (host.pull(hold), host.status()) == ("", UNVERIFIABLE)
 
 
 def test_gate_rejects_status_list_dated_far_in_future(host: Host) -> None:
@@ -457,13 +464,13 @@ def test_cache_is_world_readable_and_allows_only_one_writer(tmp_path: Path) -> N
     directory = StatusListCache(tmp_path / "new" / "gate")
     try:
         with directory.locked():
-            directory.write(b"head", {}, cache.StatusListClock())
+            directory.write(b"head", {})
             with pytest.raises(OperatorError, match="Another process"), StatusListCache(directory.path).locked():
                 pass
     finally:
         os.umask(before)
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")}
-    assert modes == {"new": 0o755, "gate": 0o755, "head.json": 0o644, ".clock": 0o644, ".lock": 0o600}
+    assert modes == {"new": 0o755, "gate": 0o755, "head.json": 0o644, ".lock": 0o600}
 
 
 @pytest.mark.parametrize("url", ["lists.example", "ftp://a/", "http://", "http://a:b", "http://u:p@a/", "http://a/?b"])

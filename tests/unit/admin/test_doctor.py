@@ -306,11 +306,20 @@ def test_doctor_reports_critical_finding_when_connected_node_makes_no_progress(
 
 
 @pytest.mark.parametrize(
-    ("age_ms", "names_repair"), [(60_000, []), (60_001, [False]), (-10_000, []), (-10_001, [True])]
+    ("age_ms", "advice"),
+    [
+        (60_000, None),
+        (60_001, "quorum"),
+        (-10_000, None),
+        (-10_001, "wait 10 seconds"),
+        (-900_000, "wait 900 seconds"),
+        (-900_001, "acp admin repair-clock"),
+    ],
 )
-def test_doctor_without_genesis_file_checks_the_reported_age(age_ms: int, names_repair: list[bool]) -> None:
+def test_doctor_without_genesis_file_checks_the_reported_age(age_ms: int, advice: str | None) -> None:
     findings = diagnose_reported_ages(statuses_with("node-3", max_status_list_age_ms=60_000, status_list_age_ms=age_ms))
-    assert ["acp admin repair-clock" in finding.advice for finding in findings] == names_repair
+    found = [(str(advice) in finding.advice, "repair-clock" in finding.advice) for finding in findings]
+    assert found == ([] if advice is None else [(True, "repair-clock" in advice)])
 
 
 @pytest.mark.parametrize(

@@ -52,11 +52,11 @@ RETRY_SECONDS: Final = 5
 class Outcomes:
     """The users who find out whether the cluster still works. Each probe returns its problem, or an empty string."""
 
-    def __init__(self, cluster: Cluster, agents: Agents) -> None:
+    def __init__(self, cluster: Cluster, agents: Agents, operator: str = "alice") -> None:
         self._cluster = cluster
         self._engine = cluster.engine
         self._agents = agents
-        self._remote_operator = AsyncClient(cluster.enroll(Role.OPERATOR, "alice"))
+        self._remote_operator = AsyncClient(cluster.enroll(Role.OPERATOR, operator))
         self._remedies = {"acp admin repair-clock": self._repair_clock, "acp audit archive": cluster.archive}
 
     def check(self, *, may_need_remedy: bool) -> None:

@@ -40,6 +40,7 @@ WORK_SECONDS: Final = 8
 
 HOUR_MS: Final = 3_600_000
 CLOCK_STEPS_MS: Final = (HOUR_MS, 24 * HOUR_MS, 7 * 24 * HOUR_MS)
+SMALL_STEP_SECONDS: Final = 300
 
 CROWD: Final = 6
 """The number of operators' certificates that together exhaust a voter's share."""
@@ -150,10 +151,16 @@ def _prune_until_killed(
 
 
 def _step_clocks(
-    direction: int, cluster: Cluster, agents: Agents, *, hosts: str = "", is_corrected: bool = True
+    direction: int,
+    cluster: Cluster,
+    agents: Agents,
+    *,
+    hosts: str = "",
+    is_corrected: bool = True,
+    steps_ms: tuple[int, ...] = CLOCK_STEPS_MS,
 ) -> None:
     """Step the clocks of all processes whose names start with `hosts`. Processes may restart after each step."""
-    step_ms = direction * cluster.rng.choice(CLOCK_STEPS_MS)
+    step_ms = direction * cluster.rng.choice(steps_ms)
     for error_ms in (step_ms, 0 if is_corrected else step_ms):
         agents.work(WORK_SECONDS)
         _pause(cluster)
@@ -165,6 +172,12 @@ def _step_clocks(
             if cluster.rng.random() < 0.3:
                 restart(cluster, agents)
         cluster.humans.block(WORK_SECONDS)
+
+
+def _step_clocks_briefly(direction: int, cluster: Cluster, agents: Agents) -> None:
+    """Step all clocks by five minutes, correct them, and wait as long as the step. Nobody runs a command."""
+    _step_clocks(direction, cluster, agents, steps_ms=(1000 * SMALL_STEP_SECONDS,))
+    cluster.humans.block(SMALL_STEP_SECONDS - 2 * WORK_SECONDS)  # The run waits for the remaining time.
 
 
 def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = False) -> None:
@@ -245,6 +258,8 @@ PLANS: Final = {
     "archives": Plan(_archive),
     "full audit log": Plan(_fill_audit_log, may_need_remedy=True),
     "clocks ahead": Plan(partial(_step_clocks, 1), may_need_remedy=True),
+    "clocks five minutes ahead": Plan(partial(_step_clocks_briefly, 1)),
+    "clocks five minutes behind": Plan(partial(_step_clocks_briefly, -1)),
     "clocks behind": Plan(partial(_step_clocks, -1)),
     "clocks of the nodes ahead": Plan(partial(_step_clocks, 1, hosts="node"), may_need_remedy=True),
     "clock of the coordinator ahead": Plan(partial(_step_clocks, 1, hosts="node-1")),

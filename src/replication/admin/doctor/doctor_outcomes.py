@@ -12,10 +12,9 @@ from typing import Final
 from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import ClusterStatus, Refusal
 from replication.errors import ReplicationError
-from replication.gate.cache import StatusListUnusableError
+from replication.gate.cache import StatusListUnusableError, ahead_error
 from replication.ledger.results import Reason
 from replication.node.core.dry_run import Operation
-from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 
 ARCHIVE_ADVICE: Final = "Run acp audit archive DIRECTORY on each voter's host, or raise the voting rule audit_log_mib."
@@ -25,10 +24,6 @@ NODE_ADVICE: Final = (
     "coordinator so that another node takes over."
 )
 PUBLISHER_ADVICE: Final = "Check the publisher (acp service publish or acp up), the web server and any caches."
-
-_REPAIR_ADVICE: Final = (
-    "Correct the clocks of this host and of the nodes. If the problem remains, run acp admin repair-clock."
-)
 
 _ADVICE_BY_REASON: Final[Mapping[str, str]] = {
     Reason.AUDIT_LOG_QUOTA_EXCEEDED: ARCHIVE_ADVICE,
@@ -68,24 +63,11 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) ->
 def unusable_status_list(source: str, error: ReplicationError, advice: str) -> Finding:
     """Return the finding for a source whose status list a gate rejects with `error`."""
     if isinstance(error, StatusListUnusableError) and error.cause == "ahead":
-        message = f"block time is ahead of the clock, so gates block all agents: {str(error).partition('. ')[0]}"
-        return Finding(Severity.CRITICAL, source, message, _REPAIR_ADVICE)
+        problem, _, fix = str(error).partition(". ")
+        message = f"block time is ahead of the clock, so gates block all agents: {problem}"
+        return Finding(Severity.CRITICAL, source, message, f"{fix}.")
     message = f"gates that use only this source are blocking all agents: {error}"
     return Finding(Severity.CRITICAL, source, message, advice)
-
-
-def diagnose_false_time(statuses: Mapping[str, ClusterStatus], epoch: Epoch) -> Iterator[Finding]:
-    """Report a status list that was dated in the future.
-
-    Running gates remember that date, even if newer lists are correct.
-
-    More than f nodes must report the date, because the advised clock repair ends all open proposals.
-    """
-    limit_ms = -2 * epoch.rules.max_clock_skew_ms
-    nodes = sorted(node for node, status in statuses.items() if status.status_list_age_ms < limit_ms)
-    if len(nodes) > epoch.max_faulty:
-        message = "a status list was dated in the future, and the gates that received it block all agents"
-        yield Finding(Severity.CRITICAL, ", ".join(nodes), message, _REPAIR_ADVICE)
 
 
 def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[Finding]:
@@ -93,9 +75,7 @@ def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[Fi
     for node, status in statuses.items():
         age_ms = status.status_list_age_ms
         if age_ms < -2 * ClusterRules().max_clock_skew_ms:
-            error = StatusListUnusableError(
-                "ahead", f"the status list is {-age_ms // 1000} s ahead of the node's clock"
-            )
+            error = ahead_error(-age_ms / 1000, "the node's")
         elif age_ms > status.max_status_list_age_ms:
             error = StatusListUnusableError("stale", f"the status list is {age_ms // 1000} s old")
         else:

@@ -25,7 +25,7 @@ from replication.api.renewal import is_renewal_failing
 from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError
-from replication.gate.cache import StatusListUnusableError
+from replication.gate.cache import StatusListUnusableError, age_seconds
 from replication.gate.mirror import serve_mirror
 from replication.gate.sources import WebSource, node_sources
 from replication.gate.sync import StatusListSync
@@ -220,14 +220,14 @@ class StatusListMetrics(Collector):
         }
         for name, sync in self._syncs().items():
             problem = sync.problem()
-            families[_AGE].add_metric([name], _age(sync, sync.report))
+            families[_AGE].add_metric([name], _age(sync.report))
             families[_MAX_AGE].add_metric([name], sync.known.latest.rules.max_status_list_age_ms / 1000)
             for cause in StatusListUnusableError.CAUSES:
                 families[_UNUSABLE].add_metric([name, cause], problem is not None and problem.cause == cause)
             for source, progress in sync.sources.items():
-                families[_SOURCE_AGE].add_metric([name, source], _age(sync, progress.report))
+                families[_SOURCE_AGE].add_metric([name, source], _age(progress.report))
         yield from families.values()
 
 
-def _age(sync: StatusListSync, report: StatusListReport | None) -> float:
-    return math.inf if report is None else sync.clock.age_seconds(report)
+def _age(report: StatusListReport | None) -> float:
+    return math.inf if report is None else age_seconds(report)

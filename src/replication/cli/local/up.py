@@ -159,8 +159,8 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
     gate = Gate.from_directory(directory)
     deadline = time.monotonic() + seconds
     while (result := gate.check_all()).status is AgentStatus.UNVERIFIABLE:
-        if _is_ahead(gate):  # The repair needs running nodes.
-            note(f"All tool calls are blocked, because {result.reason} with --dir {shell_quote(directory)}.")
+        if _is_ahead(gate):  # The wait can be long, and a repair needs running nodes.
+            note(f"All tool calls are blocked, because {result.reason}.")
             return
         cluster.require_alive()
         if time.monotonic() > deadline:

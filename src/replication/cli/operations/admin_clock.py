@@ -12,8 +12,9 @@ from replication.schema.epochs import RepairClock
 def repair_clock(client: Client, wait: WaitOption = False) -> CommandResult:
     """Propose to set block time back to the voters' clocks.
 
-    Use this command after the nodes' clocks were ahead. Correct the clocks first. The approved repair ends all open
-    proposals and all grants, and voids all unused permits and approvals. Holds stay in force.
+    Use this command after the nodes' clocks were too far ahead to wait for that time. Correct the clocks first. The
+    approved repair ends all open proposals and all grants, and voids all unused permits and approvals. Holds stay in
+    force.
 
     Examples:
         acp admin repair-clock --node node-1

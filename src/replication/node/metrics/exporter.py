@@ -388,7 +388,7 @@ _SNAPSHOT_METRICS: Final = (
     # Status list
     _gauge(
         "acp_node_status_list_age_seconds",
-        "The age of this node's latest status list. It is negative while gates remember a time in the future.",
+        "The age of this node's latest status list. It is negative if the list is dated in the future.",
         lambda node: node.status.status_list_age_ms / 1000,
     ),
     _gauge(

@@ -353,7 +353,7 @@ def status(
         renewal_error=tls.renewal_error,
         unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), now_ms),
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], now_ms),
-        status_list_age_ms=driver.status_list_age_ms(),
+        status_list_age_ms=core.status_list_age_ms(driver.clock()),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
         policy=policy_info,
         revocation_digest=_revocation_digest(tls.files.revoked),

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import Raw
 
 from replication._util.ratelimit import RateLimiter
-from replication._util.times import host_time_ms, host_time_ns, steady_ms
+from replication._util.times import host_time_ns
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
@@ -46,7 +46,7 @@ from replication.schema.epochs import Epoch
 from replication.schema.permits import proposed_request
 from replication.schema.records import Block, Commit, Proposal, QuorumCertificate
 from replication.storage.database import Store
-from replication.storage.status_list_files import status_list_time_ms, status_list_version
+from replication.storage.status_list_files import status_list_version
 
 T = TypeVar("T")
 
@@ -145,8 +145,6 @@ class Driver:
         self.status_list_changed = asyncio.Event()
         """An event that is set, and then replaced, whenever the status list has a new head."""
         self._list_version: object = None
-        self._list_offset = 0, 0.0
-        """The number of clock repairs, and the largest lead of a status list over `steady_ms` since the last one."""
         self._pages: deque[tuple[Fetch, Sequence[tuple[Block, QuorumCertificate]], int]] = deque()
         """Fetched pages that the core has not consumed yet, as tuples of request, blocks and the peer's reported
         height.
@@ -169,24 +167,6 @@ class Driver:
         now_ms = self._clock()
         self.core.replica.clock_lead_ms = self._clock.lead_ms
         return now_ms
-
-    def status_list_age_ms(self) -> int:
-        """Return the age of the status list in milliseconds, or a negative value if the cluster needs a clock repair.
-
-        A gate measures age from the latest timestamp that it has seen. After a status list that was dated too far in
-        the future, correct status lists therefore look stale to the gate. The node tracks the same estimate of the
-        time, and in that case returns how far the estimate is ahead of the host's clock, as a negative number.
-        """
-        rules = self.core.application.epoch.rules
-        lead_ms = round(steady_ms() + self._list_offset[1]) - host_time_ms()
-        if lead_ms > rules.max_status_list_age_ms - rules.attestation_interval_ms:
-            return -lead_ms
-        return self.core.status_list_age_ms(self.clock())
-
-    def _remember_list_time(self) -> None:
-        state = self._store.state
-        offset_ms = status_list_time_ms(state, self.core.replica.fresh) - steady_ms()
-        self._list_offset = max(self._list_offset, (len(state.repairs), offset_ms))
 
     # --------------------------------------------------------------------------------------------------- start and stop
 
@@ -563,7 +543,6 @@ class Driver:
         if (version := status_list_version(self._store.state, self.core.replica.fresh)) != self._list_version:
             self.status_list_changed.set()
             self._list_version = version
-            self._remember_list_time()
             self.status_list_changed = asyncio.Event()
         for ticket, reply in ready.replies:
             if not ticket.done():
