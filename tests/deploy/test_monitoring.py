@@ -238,10 +238,6 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_permit_quota_used_ratio", "0.5x60", quota="verdict_log"),
     ),
     "AcpShadowMode": (per_node("acp_shadow_mode", "0x20 1x40"), per_node("acp_shadow_mode", "0x60")),
-    "AcpVerdictsNotCommitted": (
-        per_node("acp_uncommitted_verdict_age_seconds", "0x22 60+60x9"),
-        per_node("acp_uncommitted_verdict_age_seconds", "59x60"),
-    ),
     "AcpNodeStatusListStale": (node_status_list_age_series("5x28 31x9"), node_status_list_age_series("17x60")),
     "AcpUnconfirmedExecution": (executions("0x20 2x40", "1x60"), executions("0x26 2x40", "1x60")),
     "AcpSlowCoordinator": (commands("3x60", "7x60"), commands("3x60", "0+2x60")),

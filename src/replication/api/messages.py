@@ -613,8 +613,6 @@ class PermitHealth(Struct, frozen=True):
     """The fullest instance of each quota."""
     problems: tuple[PermitProblem, ...] = ()
     """The problems of about the last five minutes."""
-    uncommitted_ms: Number = 0
-    """The age of the oldest verdict whose Merkle root is not in the audit log."""
 
 
 class Refusal(Struct, frozen=True):

@@ -75,8 +75,8 @@ from replication.schema.secrets import find_secrets, mask_json, unmask_json
 MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
 
-MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
-"""The age in milliseconds of an uncommitted verdict at which a voter stops signing new verdicts."""
+ROOT_INTERVAL_SECONDS: Final = 3600
+"""The longest time for which a voter collects verdicts before it commits their Merkle root to the audit log."""
 
 MINUTE_MS: Final = 60_000
 """The resolution in milliseconds at which a voter counts its verdicts."""

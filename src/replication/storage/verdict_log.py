@@ -8,8 +8,8 @@ the segment's tree. A subtree is stored with its own path to the segment's root.
 of one account, and still prove all other verdicts. A full log also drops subtrees of the open segment, so its size does
 not depend on how fast the cluster commits. The segment's root then omits them.
 
-A verdict is written before it is sent, but is synced only when its segment is sealed. Killing the process loses
-nothing. A power failure can lose verdicts of the open segment, whose root is then marked as `interrupted`.
+A verdict is written before it is sent, but is synced only by `sync` or `seal`. Killing the process loses nothing. A
+power failure can lose the verdicts since then. The root of their segment is then marked as `interrupted`.
 
 New verdicts go to a plain file beside the database, the tail, and move into the database in chunks. One write to that
 file takes a tenth of the time of an SQLite transaction. The index (`verdict_index`) and the counts per minute
@@ -36,7 +36,7 @@ from replication._util.codec import MalformedError, decode, encode
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
 from replication.schema.call_details import CallDetails
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, MerkleStep, PermitVerdict
+from replication.schema.permits import MINUTE_MS, MerkleStep, PermitVerdict
 from replication.schema.records import Excerpt
 from replication.storage.seen_agents import SeenAgents, SeenRow
 from replication.storage.verdict_index import (
@@ -70,6 +70,9 @@ MAX_OPEN_SUBTREES: Final = 4096
 MAX_SUBTREE_SIZE: Final = 512
 """The number of verdicts after which an account starts another subtree, which bounds the work to prove or drop one."""
 
+MAX_SEGMENT_SIZE: Final = 2**18
+"""The number of verdicts at which a segment is sealed early, which bounds the work to seal or recover one."""
+
 MAX_WAL_BYTES: Final = 32 * 2**20
 """The part of the size limit that is left to the write-ahead log and the tail, but at most half of the limit."""
 
@@ -99,14 +102,14 @@ SUBTREE_BYTES: Final = 1024
 RESERVED_NUMBERS: Final = 2**26
 """How many verdict numbers a segment reserves on disk after the clock was set back, so that a restart reuses none.
 
-No node signs this many verdicts in a minute.
+This is far more than `MAX_SEGMENT_SIZE`.
 """
 
 MIN_ESTIMATE_FULLNESS: Final = 0.01
 """The used fraction of the size limit below which the log is too small to predict its own growth."""
 
 REJECTED_ENTRY: Final = -1
-"""The placeholder sequence number of a segment whose root the cluster permanently rejected."""
+"""The placeholder sequence number of a segment whose root will never be in the audit log."""
 
 _TABLES: Final = """
 PRAGMA page_size = 4096;
@@ -276,6 +279,7 @@ class VerdictLog:
         self._open: _OpenSegment | None = None
         self._chunk: _Chunk | None = None
         self._tail_bytes = 0
+        self._synced_end = 0
         self._appended_bytes = 0
         self._checkpoint_bytes = MAX_CHECKPOINT_BYTES
         with guarded(path):
@@ -351,18 +355,13 @@ class VerdictLog:
         """Whether the database has received enough verdicts to need another `trim`."""
         return self._appended_bytes > self._checkpoint_bytes // 4
 
-    @property
-    def unrecorded_since_ms(self) -> int | None:
-        """The time of the oldest verdict whose Merkle root is not yet in the audit log, or None."""
-        return self.unrecorded[0].began_ms if self.unrecorded else self.open_since_ms
-
-    def is_overdue(self, now_ms: int) -> bool:
-        """Return whether the voter has gone too long without committing its verdicts to the audit log.
-
-        The voter must then stop signing verdicts.
-        """
-        since_ms = self.unrecorded_since_ms
-        return since_ms is not None and now_ms - since_ms > MAX_UNCOMMITTED_VERDICT_MS
+    def is_due(self, now_ms: int, max_age_ms: int) -> bool:
+        """Return whether a segment is open, and is old or large enough to be sealed."""
+        segment = self._open
+        # The age is negative if the clock was set back.
+        return segment is not None and (
+            abs(now_ms - segment.began_ms) >= max_age_ms or segment.end - segment.first >= MAX_SEGMENT_SIZE
+        )
 
     # ---------------------------------------------------------------------------------------------------------- writing
 
@@ -532,6 +531,14 @@ class VerdictLog:
                 self._connection.executemany(f"{statement} VALUES {','.join([row] * count)}", batches)
             done += step * len(batches)
 
+    def sync(self) -> None:
+        """Write the verdicts of the open segment to disk, so that they survive a power failure."""
+        if self._open is not None and self._open.end != self._synced_end:
+            self.flush()
+            with self._synced_transaction():  # SQLite syncs only if the transaction changes something.
+                self._connection.execute(_SET_MARK, ("synced", self._open.end))
+            self._synced_end = self._open.end
+
     def seal(self, *, interrupted: bool = False) -> None:
         """Finish the current segment of verdicts, compute its Merkle root, and sync it to disk.
 
@@ -572,7 +579,7 @@ class VerdictLog:
     def mark_recorded(self, entry: int) -> None:
         """Record which audit entry contains the Merkle root of the oldest pending segment.
 
-        `entry` is the entry's sequence number, or `REJECTED_ENTRY` if the cluster rejected the root.
+        `entry` is the entry's sequence number, or `REJECTED_ENTRY` if the root will never have one.
         """
         with guarded(self._path), self._connection:
             first = self.unrecorded.pop(0).first

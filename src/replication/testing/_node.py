@@ -198,9 +198,6 @@ class _NoVerdictLog(VerdictKeeper):
 
     _count = 0
 
-    def require_committed(self, now_ms: int) -> None:
-        pass
-
     def next_number(self, now_ms: int) -> int:
         return self._count
 

@@ -1012,9 +1012,6 @@ class PermitHealth(_message.Message):
 
     QUOTAS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
-    UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
-    uncommitted_ms: _builtins.int
-    """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
         """The fullest instance of each quota."""
@@ -1028,11 +1025,10 @@ class PermitHealth(_message.Message):
         *,
         quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
         problems: _abc.Iterable[Global___PermitProblem] | None = ...,
-        uncommitted_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

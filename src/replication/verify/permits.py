@@ -14,7 +14,7 @@ from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import (
     CARRIED_VALUES,
-    MAX_UNCOMMITTED_VERDICT_MS,
+    ROOT_INTERVAL_SECONDS,
     MerklePath,
     MerkleStep,
     Permit,
@@ -36,6 +36,9 @@ from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
 from replication.verify.tally import commit_quorum_size
 
+MAX_PENDING_MS = 1000 * ROOT_INTERVAL_SECONDS + 600_000
+"""The age at which a verdict should have a proof. The ten further minutes allow for a restart or an outage."""
+
 
 class LogStatus(StrEnum):
     """The result of checking a permit verdict against the audit log."""
@@ -43,9 +46,9 @@ class LogStatus(StrEnum):
     COMMITTED = "committed"
     """The verdict is proven to be under a Merkle root in the audit log."""
     PENDING = "pending"
-    """No proof was provided, and the verdict is at most ten minutes old."""
+    """No proof was provided, and the verdict is at most 70 minutes old."""
     MISSING = "missing"
-    """No proof was provided, although the verdict is more than ten minutes old."""
+    """No proof was provided, although the verdict is more than 70 minutes old."""
     ARCHIVED = "archived"
     """No proof was provided, and the verdict is older than a checkpoint, so its Merkle root may be in an archive."""
     CONTRADICTED = "contradicted"
@@ -293,11 +296,11 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
         # voters look late.
         is_time_checked = verdict.value in CARRIED_VALUES
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
+        if audit.time_ms - signed_ms <= MAX_PENDING_MS:  # The root can come after a checkpoint that is newer.
+            return AuditedVerdict(voter, verdict, LogStatus.PENDING, found)
         # The epoch matters too, because a checkpoint from before a clock repair has a false time.
-        if verdict.epoch <= archived_epoch and signed_ms <= archived_ms:
-            return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, found)
-        is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
-        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, found)
+        is_archived = verdict.epoch <= archived_epoch and signed_ms <= archived_ms
+        return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED if is_archived else LogStatus.MISSING, found)
 
     if not audit.permits:  # uncommitted verdicts are unsigned here, so they cannot contradict anything
         return [

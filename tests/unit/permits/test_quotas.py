@@ -144,11 +144,10 @@ def answered(evaluation: Evaluation) -> ProbeResult:
 @pytest.mark.parametrize(
     ("probe", "severities"),
     [
-        (ProbeResult("", PermitHealth((QuotaUsage("verdict_log", 79, 100),), uncommitted_ms=61_000)), []),
+        (ProbeResult("", PermitHealth((QuotaUsage("verdict_log", 79, 100),))), []),
         (ProbeResult("", PermitHealth((QuotaUsage("account_pending_calls", 8, 10),))), ["warning"]),
         (ProbeResult("", PermitHealth(problems=(PermitProblem("verdicts_dropped", 1),))), ["warning"]),
         (ProbeResult("", PermitHealth((QuotaUsage("audit_log_client", 8, 10),))), ["warning"]),
-        (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
         (answered(failed_evaluation("", "raised KeyError")), ["warning"]),
         (answered(Evaluation(Answer.REVIEW, "policy_failed: no rule matched")), []),
         (ProbeResult("the node is not signing"), ["critical", "warning"]),

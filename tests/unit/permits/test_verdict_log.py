@@ -20,7 +20,6 @@ from replication.errors import StorageError, VerificationError
 from replication.ledger import results, validate
 from replication.ledger.state import DAY_MS
 from replication.schema.permits import (
-    MAX_UNCOMMITTED_VERDICT_MS,
     MerkleStep,
     PermitVerdict,
     VerdictValue,
@@ -78,14 +77,14 @@ def test_verdict_log_after_power_failure_reuses_no_verdict_number(tmp_path: Path
     assert VerdictLog(tmp_path / "log").next_number(NOW + 1000, 0) > lost[-1].number
 
 
-def test_uncommitted_verdict_log_becomes_overdue_after_ten_minutes(tmp_path: Path) -> None:
+def test_segment_is_due_when_it_is_old_or_large(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(verdict_log, "MAX_SEGMENT_SIZE", 10)
     with closing(VerdictLog(tmp_path / "log")) as log:
+        assert not log.is_due(NOW, 0)
+        write(log, 9)
+        assert [log.is_due(NOW + age_ms, 1000) for age_ms in (-1000, 0, 999, 1000)] == [True, False, False, True]
         write(log, 1)
-    log = VerdictLog(tmp_path / "log")
-    write(log, 1, NOW + 60_000)
-    assert [log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + more) for more in (0, 1)] == [False, True]
-    log.mark_recorded(1)
-    assert not log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + 1)
+        assert log.is_due(NOW, 1000)
 
 
 def test_verdict_log_after_clock_step_and_power_failure_reuses_no_verdict_number(tmp_path: Path) -> None:
@@ -195,7 +194,7 @@ def test_verdict_log_whose_whole_segment_was_dropped_still_commits_it_and_expire
     log = VerdictLog(tmp_path / "log")
     write(log, 500)
     trim(log, 0)
-    assert log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + 1)
+    assert log.is_due(NOW + 1, 1)
     commit(log, builder)
     kept = write(log, 1, NOW + 1)
     commit(log, builder)
@@ -339,7 +338,9 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         "contradicted",
         "missing",
     ]
-    assert verify_audit(replace(audit, time_ms=NOW), builder.genesis)[2].status == "pending"
+    for minutes, status in (0, "pending"), (69, "pending"), (71, "missing"):
+        later = replace(audit, time_ms=request.requested_ms + minutes * 60_000)
+        assert verify_audit(later, builder.genesis)[2].status == status
     own = root_proof(builder.store, 1)
     other = root_proof(builder.store, 2)
     assert own is not None

@@ -320,11 +320,3 @@ groups:
           summary: Cluster {{ $labels.cluster }} has agents in shadow mode.
           description: Only holds and restrictions block the tool calls of these agents. acp status names them.
           runbook: deploy/docs/guides/false-positives.md#enforce-the-policy
-      - alert: AcpVerdictsNotCommitted
-        expr: acp_uncommitted_verdict_age_seconds > 200
-        for: 15s
-        labels: {severity: critical}
-        annotations:
-          summary: Node {{ $labels.instance }} cannot commit its verdicts to the audit log.
-          description: The oldest verdict has waited for {{ $value | humanizeDuration }}. After ten minutes, the node stops signing verdicts.
-          runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter

@@ -14,14 +14,11 @@ from replication.admin.doctor.checks import Finding, Severity
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
 from replication.node.core.permit_evaluator import Problem
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitRequest, SignedVerdicts, VerdictValue
+from replication.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
 from replication.schema.records import VerdictCode
 
 FULL_RATIO: Final = 0.8
 """The use of a quota at which the doctor reports a warning. The chart's `files/alerts.yaml` uses the same limit."""
-
-UNCOMMITTED_WARNING_MS: Final = MAX_UNCOMMITTED_VERDICT_MS // 3
-"""The age of an uncommitted verdict at which the doctor reports a warning. A correct node commits within a minute."""
 
 _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
 _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
@@ -149,14 +146,6 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             yield Finding(Severity.WARNING, node, message, advice)
-    if health.uncommitted_ms > UNCOMMITTED_WARNING_MS:
-        yield Finding(
-            Severity.WARNING,
-            node,
-            f"the node has not committed its verdicts for {health.uncommitted_ms // 1000} s, and stops signing "
-            f"verdicts after {MAX_UNCOMMITTED_VERDICT_MS // 1000} s",
-            "Restore the quorum, or run `acp audit archive` if the voter's reserve for verdict roots is spent.",
-        )
 
 
 def _owner(label: str, item: QuotaUsage | PermitProblem) -> str:

@@ -95,8 +95,8 @@ def permits(
     Each row has the main reason, and the voters that dissented from the outcome. --wide shows every verdict and reason.
     Arguments have their secrets masked, and appear only if f + 1 voters report them alike.
 
-    The command verifies the verdicts against the audit log. A verdict is pending for about a minute, until it is
-    committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or has committed a
+    The command verifies the verdicts against the audit log. A verdict is pending for up to an hour, until its voter
+    commits it. The command exits with code 7 if a voter cannot prove a verdict after 70 minutes or has committed a
     different verdict. With --follow, it prints one line or JSON document per call, and checks no proofs.
 
     A call that the gate refused on the agent's host never reached the voters, and is not shown.

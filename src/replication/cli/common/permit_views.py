@@ -36,6 +36,10 @@ _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, Ve
 _BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "conversation", "call", "reason", "dissent", "audit status")
 _WIDE_COLUMNS: Final = ("time", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
 _USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING, LogStatus.ARCHIVED)
+_STATUS_NOTES: Final = {
+    LogStatus.PENDING: " Pending verdicts cannot be proved yet. Each voter commits its verdicts within an hour.",
+    LogStatus.MISSING: " A voter has lost its missing verdicts, or could not commit them. Run acp doctor.",
+}
 _COMBINED_VERDICTS: Final = {
     Outcome.ALLOWED: VerdictValue.ALLOW,
     Outcome.DENIED: VerdictValue.DENY,
@@ -257,8 +261,7 @@ def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
 
 def _describe_statuses(counts: Counter[LogStatus]) -> str:
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
-    pending = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
-    return f"Verdicts: {summary or 'none'}.{pending}"
+    return f"Verdicts: {summary or 'none'}.{''.join(_STATUS_NOTES.get(status, '') for status in counts)}"
 
 
 def _summary_lines(calls: Sequence[Call]) -> Iterator[str]:

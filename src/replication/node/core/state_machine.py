@@ -1005,6 +1005,6 @@ class UnhandledMessageError(PeerError, reason="INTERNAL_RULE_ERROR"):
 class NotSigningError(ReplicationError, reason="NOT_SIGNING"):
     """The node cannot sign at the moment.
 
-    The node is not a voter, is recovering from the loss of its data, or cannot commit its permit verdicts. Send the
-    request to another node, and run `acp doctor` to find the cause.
+    The node is not a voter, or is recovering from the loss of its data. Send the request to another node, and run
+    `acp doctor` to find the cause.
     """

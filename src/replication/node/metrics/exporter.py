@@ -379,12 +379,6 @@ _SNAPSHOT_METRICS: Final = (
         "The space in the verdict log that counts against `permits.max_log_mib`.",
         lambda node: node.quota_used("verdict_log"),
     ),
-    _gauge(
-        "acp_uncommitted_verdict_age_seconds",
-        "The age of this voter's oldest verdict whose Merkle root is not in the audit log yet, or 0. At 600 seconds, "
-        "the voter stops signing verdicts.",
-        lambda node: node.permits.uncommitted_ms / 1000,
-    ),
     # Status list
     _gauge(
         "acp_node_status_list_age_seconds",

@@ -763,10 +763,9 @@ class PermitService:
         The result is valid only until the caller yields to the event loop.
 
         Raises:
-            NotSigningError: The node is not signing, or its verdicts have been uncommitted for too long.
+            NotSigningError: The node is not signing.
         """
         now_ms = host_time_ms()
-        self.log.require_committed(now_ms)
         try:
             states = self._core.possible_states()
         except NotSigningError as error:  # The node may have lost its COMMIT for a quarantine.
@@ -820,7 +819,6 @@ class PermitService:
         return api_messages.PermitHealth(
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
             problems=self.problems.recent(),
-            uncommitted_ms=self.log.uncommitted_ms(),
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:

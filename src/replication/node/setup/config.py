@@ -31,6 +31,7 @@ from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import policy_paths
+from replication.schema.permits import ROOT_INTERVAL_SECONDS
 from replication.storage.archives import DEFAULT_DIRECTORY
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
@@ -114,10 +115,10 @@ class PermitSettings:
     An enforcement point may use four times as much. Each evaluation has a free amount: 3 ms, or twice the cost of
     the cheapest other account's last evaluation if that is more.
     """
-    commit_interval_seconds: int = 60
-    """The time after which the node commits the Merkle root of its new verdicts to the audit log, in seconds (1 to 60).
+    commit_interval_seconds: int = ROOT_INTERVAL_SECONDS
+    """The time after which the node commits the Merkle root of its new verdicts, in seconds (1 to 3,600).
 
-    While the voter's share of the audit log is full, the node waits for up to three minutes.
+    Until then, the verdicts cannot be proved. Each root takes 8 KB of the voter's share of the audit log.
     """
     retention_days: int = 30
     """How long the node keeps its verdicts, in days (1 to 36,500)."""
@@ -145,7 +146,7 @@ class PermitSettings:
             "concurrency": 128,
             "timeout_seconds": 400,
             "policy_cpu_percent": 6400,
-            "commit_interval_seconds": 60,
+            "commit_interval_seconds": ROOT_INTERVAL_SECONDS,
             "retention_days": 36_500,
             "max_log_mib": 2**24,
         }

@@ -31,7 +31,7 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.verdicts.permit_quotas import ProblemCounter
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.call_details import CallDetails
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, PermitVerdict, VerdictValue
+from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt, VerdictRoot
 from replication.storage import verdict_search
 from replication.storage.database import Store
@@ -49,7 +49,9 @@ LOG_FILE: Final = "verdicts.db"
 CHECK_SECONDS: Final = 1.0
 """The interval at which the age of the open segment and the free space are checked."""
 
-CHECKS_PER_EXPIRY: Final = 60
+CHECKS_PER_MINUTE: Final = 60
+"""The number of checks after which the log is synced, and expired verdicts are deleted."""
+
 RETRY_SECONDS: Final = 5.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
 
@@ -96,14 +98,6 @@ class VerdictKeeper:
         if self._is_open and self._failure is None:  # After a failure, the next start recovers the open segment.
             self._file.close()
 
-    def require_committed(self, now_ms: int) -> None:
-        """Raise `NotSigningError` if this voter's verdicts have been uncommitted for too long."""
-        if self._file.is_overdue(now_ms):
-            raise NotSigningError(
-                f"The node has been unable to commit its verdicts for {MAX_UNCOMMITTED_VERDICT_MS // 60_000} minutes. "
-                "Run `acp doctor` to find the cause."
-            )
-
     def next_number(self, now_ms: int) -> int:
         """Return the number for the next verdict."""
         core = self._driver.core
@@ -128,7 +122,6 @@ class VerdictKeeper:
         except StorageError as error:
             self._failure = error
             raise
-        self._verdict_logged.set()
 
     def _require_usable(self) -> None:
         if self._failure is not None:
@@ -145,11 +138,6 @@ class VerdictKeeper:
         """Run a short query on the table of the agents that this voter has seen calling."""
         return self._file.read_agents(read) if self._path.exists() else []
 
-    def uncommitted_ms(self) -> int:
-        """Return the age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
-        since_ms = self._file.unrecorded_since_ms if self._is_open else None
-        return 0 if since_ms is None else max(host_time_ms() - since_ms, 0)
-
     async def maintain(self) -> None:
         """Commit the Merkle root of each segment to the audit log, and delete old verdicts, until canceled.
 
@@ -158,22 +146,17 @@ class VerdictKeeper:
         """
         if not self._path.exists():
             await self._verdict_logged.wait()
-        await asyncio.gather(self._commit_segments(), self._trim())
+        await asyncio.gather(self._commit_segments(), self._seal_and_trim())
 
     async def _commit_segments(self) -> None:
+        """Commit the roots in order. A root that does not fit is skipped for now, and follows after a checkpoint."""
         while True:
-            since_ms = self._file.open_since_ms
-            if self._file.unrecorded:
-                await self._commit(self._file.unrecorded[0])
-            elif since_ms is None:
-                self._verdict_logged.clear()
-                await self._verdict_logged.wait()
-            else:
+            if not self._file.unrecorded:
                 await asyncio.sleep(CHECK_SECONDS)
-                # The age is negative if the clock was set back.
-                if abs(host_time_ms() - since_ms) >= 1000 * self._settings.commit_interval_seconds:
-                    self._require_usable()
-                    self._file.seal()
+            elif (segment := self._file.unrecorded[0]).ended_ms <= self._expired_ms():
+                self._file.mark_recorded(REJECTED_ENTRY)  # A full audit log must not extend the retention.
+            else:
+                await self._commit(segment)
 
     async def _commit(self, segment: Segment) -> None:
         def root(epoch: int) -> VerdictRoot:
@@ -190,7 +173,7 @@ class VerdictKeeper:
                 return
         await asyncio.sleep(RETRY_SECONDS)
 
-    async def _trim(self) -> None:
+    async def _seal_and_trim(self) -> None:
         repairs = 0
         for tick in itertools.count():
             self._require_usable()
@@ -198,10 +181,19 @@ class VerdictKeeper:
             if len(state.repairs) > repairs:
                 repairs = len(state.repairs)
                 self._file.lower_times(max(host_time_ms(), state.time_ms))
-            expired_ms = 0 if tick % CHECKS_PER_EXPIRY else host_time_ms() - self._settings.retention_days * DAY_MS
+            is_minute = tick % CHECKS_PER_MINUTE == 0
+            # This loop seals and syncs, because a commit can wait for a quorum for any length of time.
+            if self._file.is_due(host_time_ms(), 1000 * self._settings.commit_interval_seconds):
+                self._file.seal()
+            elif is_minute:
+                self._file.sync()
+            expired_ms = self._expired_ms() if is_minute else 0
             while self._trim_once(expired_ms):  # Yields between slices of work.
                 await asyncio.sleep(0)
             await asyncio.sleep(CHECK_SECONDS)
+
+    def _expired_ms(self) -> int:
+        return host_time_ms() - self._settings.retention_days * DAY_MS
 
     def _trim_once(self, expired_ms: int = 0) -> bool:
         has_more, dropped = self._file.trim(self._max_bytes(), expired_ms)
