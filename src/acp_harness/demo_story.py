@@ -31,8 +31,8 @@ from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
 from replication.api.messages import ListVerdictsRequest, ProposalInfo
+from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.audit import write_lines
-from replication.cli.audit.verify import read_lines
 from replication.client import AsyncClient, wait_until_ready, wait_until_settled
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
 from replication.policy.settings import PolicyKind

@@ -265,7 +265,8 @@ class InvalidArgumentError(RemoteError, CallerError, reason="INVALID_ARGUMENT"):
 class NotFoundError(RemoteError, CallerError, reason="NOT_FOUND"):
     """The requested proposal, voter, audit entry or file does not exist on the node.
 
-    Check the ID. A node that lags behind may not have a recent item yet.
+    Check the ID. A node that lags behind may not have a recent item yet. If `reason` is `ARCHIVED`, the item exists,
+    but only in the archives.
     """
 
 

@@ -14,7 +14,7 @@ from acp_harness import demo, demo_story
 from acp_harness.__main__ import main
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.local_cluster import running_pid
-from replication.cli.audit.verify import read_lines
+from replication.cli.audit.archive_files import read_lines
 from replication.cli.common.main import ExitCode
 
 

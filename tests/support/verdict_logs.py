@@ -47,6 +47,7 @@ class LoggedVoters:
 
     def __init__(self, directory: Path, count: int = 4) -> None:
         self.now_ms = START_MS
+        self.forgotten_ms: dict[str, int] = {}
         self.reviews: dict[str, tuple[str, messages.Decision]] = {}
         self.behind = set[str]()
         self.without_arguments = set[str]()
@@ -143,7 +144,7 @@ class LoggedVoters:
         if isinstance(request, messages.FindCallsRequest):
             found = verdict_search.find(path, [(key.request, key.enforcer, key.requested_ms) for key in request.calls])
             reviews = tuple(await find_reviews([key.request for key in request.calls]))
-            return messages.FoundCalls(_logged(found), reviews)
+            return messages.FoundCalls(_logged(found), reviews, self.forgotten_ms.get(node, 0))
         times = request.since_ms, request.until_ms or MAX_INTEGER
         filters = request.agent or "*", request.tool, request.values, request.conversation
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)

@@ -7,7 +7,6 @@ decisions therefore comes from f + 1 matching voters, and their content from ver
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
@@ -26,8 +25,6 @@ from replication.verify.errors import read
 PAGE_SIZE: Final = 100
 
 POLL_SECONDS: Final = 1.0
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +45,10 @@ class _TallyId(NamedTuple):
 
 async def follow_decisions(
     client: AsyncClient, start: int = 0, *, is_following: bool = True
-) -> AsyncGenerator[VerifiedDecision, None]:
+) -> AsyncGenerator[VerifiedDecision | range, None]:
     """Yield every decision from the audit sequence number `start` on. To resume, pass `report.sequence + 1`.
+
+    A range stands for the audit entries that were archived before they were read. To resume after it, pass its `stop`.
 
     Without `is_following`, the iteration ends at about the length that the audit log had at its start.
 
@@ -67,9 +66,7 @@ async def follow_decisions(
         # More than f voters must report a gap. The pages of fewer are ignored, because they may omit tallies.
         archived = sorted((page.archived_size for page in pages.values()), reverse=True)[max_faulty]
         if start < archived:
-            _log.warning(
-                "audit entries %d to %d are archived; any decisions among them are skipped", start, archived - 1
-            )
+            yield range(start, archived)
             start = archived
             continue
         confirmed = _confirmed_tallies(

@@ -42,6 +42,8 @@ class Outcome(StrEnum):
     """A quarantine or a termination of the agent closed the review."""
     CANCELED = "canceled"
     """The review rested on a grant that has ended, or the call no longer fit a limit when it was approved."""
+    ARCHIVED = "archived"
+    """The voters sent the call to review, and only the archives show how the review ended."""
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
@@ -65,7 +67,9 @@ _UNANSWERED: Final = (Outcome.EXPIRED, Outcome.WITHDRAWN, Outcome.AGENT_STOPPED,
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
     "allowed": frozenset({Outcome.ALLOWED}),
     "denied": frozenset({Outcome.DENIED, Outcome.DENIED_IN_REVIEW}),
-    "reviewed": frozenset({Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, *_UNANSWERED}),
+    "reviewed": frozenset(
+        {Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, Outcome.ARCHIVED, *_UNANSWERED}
+    ),
     "error": frozenset({Outcome.ERROR}),
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""

@@ -101,6 +101,7 @@ class CallReports:
     panel: VoterPanel
     _verdicts: defaultdict[Subject, dict[str, list[Report]]] = field(default_factory=lambda: defaultdict(dict))
     _reviews: defaultdict[str, dict[str, CallReview]] = field(default_factory=lambda: defaultdict(dict))
+    _forgotten_ms: dict[str, int] = field(default_factory=dict)
 
     def add(self, voter: str, reports: Iterable[Report]) -> None:
         """Add verdicts that a voter has reported."""
@@ -126,6 +127,7 @@ class CallReports:
             for start in range(0, len(wanted), MAX_PAGE_SIZE):
                 found = await self.panel.call(voter, FindCallsRequest(wanted[start : start + MAX_PAGE_SIZE]))
                 reports += map(Report.read, found.verdicts)
+                self._forgotten_ms[voter] = found.forgotten_ms
                 reviews.update((item.request, item) for item in found.reviews)
             return reports, reviews
 
@@ -155,6 +157,9 @@ class CallReports:
         review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
         if review is not None:
             call = call.with_proposal(*review)
+        elif call.outcome is Outcome.REVIEW and not call.is_shadow:
+            is_archived = sum(requested_ms < time_ms for time_ms in self._forgotten_ms.values()) >= witnesses
+            call = replace(call, outcome=Outcome.ARCHIVED) if is_archived else call
         # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
         is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
         call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)

@@ -85,7 +85,8 @@ class Gap:
     position: str
 
 
-Record = Call | VerifiedDecision | Gap
+Record = Call | VerifiedDecision | Gap | range
+"""A range has the sequence numbers of audit entries that were archived before the stream read them."""
 
 
 class DecisionLog:
@@ -175,7 +176,12 @@ class DecisionLog:
             try:
                 start = self._cursor.sequence
                 async for decision in follow_decisions(self._client, start, is_following=self._is_following):
-                    await self._add(decision, replace(self._cursor, sequence=decision.report.sequence + 1))
+                    if isinstance(decision, range):
+                        self._warn(
+                            f"The decisions in the archived entries {decision.start} to {decision[-1]} are missing."
+                        )
+                    end = decision.stop if isinstance(decision, range) else decision.report.sequence + 1
+                    await self._add(decision, replace(self._cursor, sequence=end))
                 return
             except UnavailableError as error:
                 if not self._is_following:

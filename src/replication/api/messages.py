@@ -531,6 +531,8 @@ class FoundCalls(Struct, frozen=True):
 
     verdicts: Annotated[tuple[LoggedVerdict, ...], Meta(max_length=2 * MAX_PAGE_SIZE)]
     reviews: Annotated[tuple[CallReview, ...], Meta(max_length=MAX_PAGE_SIZE)] = ()
+    forgotten_ms: Number = 0
+    """The reviews of calls from before this time may be only in the archives."""
 
 
 class VerdictHistogram(Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -44,6 +45,8 @@ EXECUTION_SECONDS: Final = 60.0
 """The time for which `ClusterSession.execute` waits for an executor's receipt."""
 
 _POLL_SECONDS: Final = 0.05
+
+_log = logging.getLogger(__name__)
 
 _ERROR_BY_REASON: Final = {
     error_class.reason: error_class
@@ -89,6 +92,8 @@ class ClusterSession(VotingSession):
     * **Decisions are verified.** `tally` verifies the decision certificate against the genesis file. Most other results
       come from a single node and are not verified.
     * **Results are snapshots.** Fetch a `Proposal` again to see changes.
+    * **Old proposals are archived.** A call about one raises `NotFoundError` with the reason `ARCHIVED`. The lists of
+      proposals, votes and entries omit them, and log a warning.
 
     Any call can raise a `RemoteError` if the cluster is unavailable. Call `close` when you are done, or use the session
     as a context manager.
@@ -151,6 +156,8 @@ class ClusterSession(VotingSession):
             if self._log and items[0].sequence > self._log[-1].sequence + 1:
                 self._log = []
             self._log += [_convert(AuditEntry, item, timestamp=seconds(item.time_ms)) for item in items]
+        if self._log and self._log[0].sequence:
+            self._warn_of_archives()
         return list(self._log)
 
     # Proposing, voting and executing
@@ -298,6 +305,9 @@ class ClusterSession(VotingSession):
 
         Returns:
             A snapshot of the proposal, or None if it does not exist.
+
+        Raises:
+            NotFoundError: The proposal is archived. The error's `reason` is `ARCHIVED`.
         """
         info = self._find(proposal_id)
         return None if info is None else _proposal(info)
@@ -316,6 +326,8 @@ class ClusterSession(VotingSession):
         Raises:
             InvalidRequestError: The status is invalid.
         """
+        if status != ProposalStatus.OPEN:
+            self._warn_of_archives()
         with _consensus_errors():
             return [self._listed(item) for item in self.client.list_proposals(status)]
 
@@ -332,6 +344,7 @@ class ClusterSession(VotingSession):
             UnknownVoterError: The voter is unknown.
         """
         self._require_voter(voter_id)
+        self._warn_of_archives()
         latest_votes = {item.proposal_id: _vote(item.vote) for item in self.client.history(voter_id)}
         return sorted(latest_votes.items(), key=lambda item: (len(item[0]), item[0]))
 
@@ -368,6 +381,12 @@ class ClusterSession(VotingSession):
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
+    def _warn_of_archives(self) -> None:
+        if archived := self.client.audit_entries(0, 1).archived_size:
+            _log.warning(
+                "the result omits the first %d audit entries, which are archived; see acp audit report", archived
+            )
+
     def _require_voter(self, voter_id: str) -> None:
         if voter_id not in self.client.epoch():
             raise errors.UnknownVoterError(voter_id)
@@ -382,7 +401,9 @@ class ClusterSession(VotingSession):
         try:
             convert.checked(messages.GetProposalRequest(proposal_id))
             proposal = self.client.get_proposal(proposal_id, node=node)
-        except (convert.FieldError, NotFoundError):
+        except (convert.FieldError, NotFoundError) as error:
+            if isinstance(error, NotFoundError) and error.reason == "ARCHIVED":
+                raise
             return None
         self._require_same(proposal_id, proposal)
         return proposal

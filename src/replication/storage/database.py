@@ -182,7 +182,8 @@ class StoreMissingError(OperatorError, reason="DATABASE_MISSING"):
 class ArchivedError(CallerError, reason="ARCHIVED"):
     """The proposal, block or audit entry is older than the node's checkpoint, and the node has deleted it.
 
-    Read it in the files that `acp audit archive` wrote, for example with `acp audit report --from FILE --json`.
+    Run `acp show`, `acp proposal certificate` or `acp audit report` on a node's host, where they read the archives.
+    Elsewhere, specify a copy of the archives with `--archives DIR`, or with `--from DIR` for the report.
     """
 
 
@@ -1062,13 +1063,17 @@ class Store:
         """
         placeholders = ", ".join("?" * len(requests))
         query = (
-            "SELECT request_id, number, decision, "  # noqa: S608  # placeholders
-            "CASE WHEN decision = 'no_quorum' AND tally >= ? THEN tally END FROM proposals INDEXED BY requests "
+            "SELECT request_id, number, decision, digest FROM proposals INDEXED BY requests "  # noqa: S608  # placeholders
             f"WHERE request_id IN ({placeholders}) AND action = 'permit'"
         )
         return [
-            (request, number, decision, None if tally is None else cast("Tally", self.entry(tally).data).cause)
-            for request, number, decision, tally in self.query(query, self.base.size, *requests)
+            (
+                request,
+                number,
+                decision,
+                ended.cause if decision == "no_quorum" and (ended := self.finished(digest)) else None,
+            )
+            for request, number, decision, digest in self.query(query, *requests)
         ]
 
     def ballots_of(self, voter: str, after: int, limit: int) -> list[Entry]:

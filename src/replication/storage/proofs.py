@@ -7,10 +7,11 @@ The proofs are decision certificates, and proofs that the Merkle root of a voter
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
 from replication._util.codec import decode, encode
+from replication._util.limits import parse_proposal_id
 from replication.crypto.merkle import Tree, leaf_hash
 from replication.schema.records import (
     Commit,
@@ -38,26 +39,33 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
     row = store.row(number)
     if row is None or row.tally is None:
         return None
-    tally = store.data(row.tally, Tally)
     height, index = store.locate(row.tally)
     block, commit = store.block(height)
     if commit is None:
         return None
-    inclusion = store.merkle_paths(height, [store.entry(row.tally)])
-    disclosure = store.disclosures.get(number)
+    entry = store.entry(row.tally)
+    inclusion = store.merkle_paths(height, [entry])
+    proof = EpochProof(commit, entry, index, inclusion.size, inclusion.paths[0][1])
+    return certificate_of(store, row.entry, proof, epoch_proofs(store, block.header.epoch))
+
+
+def certificate_of(store: Store, proposed: int, proof: EpochProof, epochs: Iterable[EpochProof]) -> bytes:
+    """Return a decision certificate. `proposed` is the proposal's sequence number, and `proof` proves its tally."""
+    tally = store.data(proof.entry.sequence, Tally)
+    disclosure = store.disclosures.get(parse_proposal_id(proof.entry.proposal_id))
     certificate = DecisionCertificate(
         cluster=store.genesis.cluster,
-        commit=commit,
-        tally=store.entry(row.tally),
-        index=index,
-        size=inclusion.size,
-        path=inclusion.paths[0][1],
-        proposal=store.data(row.entry, InclusionProof),
+        commit=proof.commit,
+        tally=proof.entry,
+        index=proof.index,
+        size=proof.size,
+        path=proof.path,
+        proposal=store.data(proposed, InclusionProof),
         votes=tuple(
             _vote(store.data(vote.entry, CommittedBallot).ballot, tally.proposal) for vote in tally.votes.values()
         ),
         equivocations=tuple(store.data(sequence, Equivocation) for sequence in tally.excluded.values()),
-        epochs=tuple(epoch_proofs(store, block.header.epoch)),
+        epochs=tuple(epochs),
         disclosure=None if disclosure is None else disclosure.without_excerpts(),  # Permits contain the certificate.
         approvals=tuple(store.approval_of(tally.approvals[name].entry) for name in sorted(tally.approvals)),
     )

@@ -146,7 +146,7 @@ def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
     """Return the OCSF event for a record of the decision log of the cluster `genesis`."""
     if isinstance(record, Call):
         event = _call_event(record, genesis)
-    elif isinstance(record, Gap):
+    elif isinstance(record, Gap | range):
         event = _gap_event(record, genesis, now_ms)
     else:
         event = _decision_event(record, genesis)
@@ -276,16 +276,24 @@ def _decision_details(decision: VerifiedDecision) -> Event:
     return details
 
 
-def _gap_event(gap: Gap, genesis: Genesis, now_ms: int) -> Event:
+def _gap_event(gap: Gap | range, genesis: Genesis, now_ms: int) -> Event:
+    identity: tuple[Any, ...]
+    if isinstance(gap, Gap):
+        message = f"{gap.voter} reports that it deleted verdicts before they were read. Tool calls may be missing."
+        details: Event = {"status_code": "verdicts_deleted", "unmapped": {"voter": gap.voter}}
+        identity = gap.voter, gap.position
+    else:
+        message = f"The audit entries {gap.start} to {gap[-1]} were archived before they were read."
+        details = {"status_code": "entries_archived", "unmapped": {"first_entry": gap.start, "last_entry": gap[-1]}}
+        identity = gap.start, gap.stop
     return {
         **_classification(_APPLICATION_ERROR, 1, "General Error"),
         "time": now_ms,
-        "message": f"{gap.voter} reports that it deleted verdicts before they were read. Tool calls may be missing.",
+        "message": message,
         **_Severity.MEDIUM.attributes("severity"),
         **_Status.FAILURE.attributes("status"),
-        "status_code": "verdicts_deleted",
-        "unmapped": {"voter": gap.voter},
-        "metadata": _metadata(genesis, "gap", (gap.voter, gap.position)) | {"profiles": []},
+        **details,
+        "metadata": _metadata(genesis, "gap", identity) | {"profiles": []},
     }
 
 

@@ -533,6 +533,9 @@ class FoundCalls(_message.Message):
 
     VERDICTS_FIELD_NUMBER: _builtins.int
     REVIEWS_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_MS_FIELD_NUMBER: _builtins.int
+    forgotten_ms: _builtins.int
+    """The reviews of calls from before this time may be only in the archives. 0 if the node has all reviews."""
     @_builtins.property
     def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
         """The voter's verdict on each call that it has logged. Of several verdicts on one call, the response has the most
@@ -548,10 +551,11 @@ class FoundCalls(_message.Message):
         *,
         verdicts: _abc.Iterable[Global___LoggedVerdict] | None = ...,
         reviews: _abc.Iterable[Global___CallReview] | None = ...,
+        forgotten_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reviews", b"reviews", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "reviews", b"reviews", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -123,7 +123,9 @@ def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_
 
 
 @pytest.mark.parametrize("action", ["terminate", "permit"])
-def test_notifier_with_archived_proposal_keeps_notifying(client: FakeClient, tmp_path: Path, action: str) -> None:
+def test_notifier_with_archived_proposal_reports_it_and_continues(
+    client: FakeClient, tmp_path: Path, action: str
+) -> None:
     state = tmp_path / "state"
     first = client.open(1, action)
 
@@ -131,11 +133,11 @@ def test_notifier_with_archived_proposal_keeps_notifying(client: FakeClient, tmp
         noted = state.read_text() if state.exists() else ""
         if first in noted and client.proposals.pop(first, None) is not None:
             client.open(2, action)
-        return "prop-0002" in noted
+        return "prop-0002" in noted and f"{first} has ended and is archived" in str(approvers.received)
 
     with webhook() as approvers:
         asyncio.run(run(client, state, approvers, until=advance))
-    assert first not in state.read_text()
+    assert str(approvers.received).count(f"{first} has ended") == 1
 
 
 def test_failing_notification_destination_does_not_delay_others(

@@ -326,6 +326,16 @@ def test_decision_log_across_a_retention_drop_reports_each_gap_once_and_continue
     assert run(read(after))[0] == [], "the deletion of verdicts that were read is not a gap"
 
 
+@pytest.mark.parametrize(("forgetting", "expected"), [(["m1"], "expired"), (["m1", "m2"], "archived")])
+def test_call_whose_review_is_only_in_archives_is_not_listed_as_expired(
+    voters: LoggedVoters, forgetting: list[str], expected: str
+) -> None:
+    voters.call("rrrr")
+    voters.now_ms += 9 * 24 * 60 * MINUTE_MS
+    voters.forgotten_ms = dict.fromkeys(forgetting, voters.now_ms)
+    assert [call.outcome for call in listed(voters)] == [expected]
+
+
 # Requests that are sent again, or that name another agent
 
 

@@ -18,7 +18,7 @@ from replication.api.messages import EntryInfo, Membership
 from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, note, print_verbatim, table
 from replication.client import Client
-from replication.errors import UnavailableError
+from replication.errors import NotFoundError, UnavailableError
 from replication.schema.records import AuditEventType
 from replication.ui.html import moment
 from replication.ui.text.entries import read_entry, summarize_entry
@@ -76,9 +76,11 @@ def log(
     count = limit or 100
     if start is None:  # with a type filter, finding the most recent entries requires a full scan
         size = 0 if event_type else client.audit_head().audit_size
-        entries = list(deque(iter_entries(client, max(0, size - count), event_type), maxlen=count))
+        start = max(0, size - count)
+        entries = list(deque(iter_entries(client, start, event_type), maxlen=count))
     else:
         entries = list(islice(iter_entries(client, start, event_type), count))
+    _skip_archived(client, start)
     membership = client.voters()
     columns = (">entry", "time", "event", "proposal", "actor", "summary")
     return CommandResult(entries, table("", columns, (_entry_row(entry, membership) for entry in entries)))
@@ -98,15 +100,26 @@ def _watch_with_retry(client: Client, next_sequence: int) -> Iterator[EntryInfo]
     is_disconnected = False
     while True:
         try:
+            next_sequence = _skip_archived(client, next_sequence)
             for entry in client.watch(next_sequence):
                 next_sequence = entry.sequence + 1
                 is_disconnected = False
                 yield entry
+        except NotFoundError:  # The node has archived the next entry meanwhile.
+            time.sleep(RETRY_SECONDS)
         except UnavailableError as error:
             if not is_disconnected:
                 note(f"{error} Retrying …")
             is_disconnected = True
             time.sleep(RETRY_SECONDS)
+
+
+def _skip_archived(client: Client, start: int) -> int:
+    """Return the first sequence number from `start` on that is not archived, and report any gap."""
+    archived = client.audit_entries(start, 1).archived_size
+    if start < archived:
+        note(f"warning: The entries {start} to {archived - 1} are archived. Read them with `acp audit report`.")
+    return max(start, archived)
 
 
 def _entry_row(entry: EntryInfo, membership: Membership | None) -> tuple[object, ...]:

@@ -12,9 +12,9 @@ from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication.api.messages import VoteValue
-from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_export
+from replication.cli.audit.archive_files import expand, local_archives
+from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
 from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
-from replication.cli.audit.verify import read_lines
 from replication.cli.common.options import (
     CLIENT_ROUNDS,
     ConnectionOptions,
@@ -34,8 +34,12 @@ def report(
     options: ConnectionOptions,
     last: Annotated[int, typer.Option(help="Number of recent audit entries to include.", min=1)] = DEFAULT_ENTRIES,
     exported: Annotated[
-        Path | None,
-        typer.Option("--from", help="Audit log export to verify and summarize instead of querying a cluster."),
+        list[Path] | None,
+        typer.Option(
+            "--from",
+            metavar="PATH",
+            help="Export, archive or directory of archives to use instead of a cluster. Can be repeated.",
+        ),
     ] = None,
     genesis: GenesisOption = None,
     voter: Annotated[
@@ -44,30 +48,37 @@ def report(
 ) -> CommandResult:
     """Summarize the cluster's decisions and each voter's participation.
 
-    With --from, the command works offline. It verifies the export against the genesis file and exits with code 7 if
-    verification fails.
+    On a node's host, the report includes archived entries. With --from, the command works offline. It verifies the
+    files against the genesis file. It exits with code 7 if the newest is invalid, and otherwise warns of any gap.
 
     Examples:
         acp audit report
         acp audit report --from audit.jsonl --genesis genesis.json
     """
-    if exported is None:
+    if not exported:
         report_input = _load_from_cluster(options, last)
     else:
-        report_input = load_from_export(read_lines(exported), load_trusted_genesis(genesis, options.directory), last)
+        directory = options.directory or options.node_dir
+        trusted = load_trusted_genesis(genesis, directory)
+        report_input = load_from_exports(expand(exported, trusted), trusted, last)
         if genesis is None:  # The directory may have been discovered.
-            note(f"Verified the exported log against the genesis file in {options.directory}.")
+            note(f"Verified the exported log against the genesis file in {directory}.")
+    if report_input.gap:
+        note(
+            f"warning: The report lacks {report_input.gap:,} archived entries. Specify their archives with --from DIR."
+        )
     output = [_voter_table(report_input.data, voter)] if voter else _render_summary(report_input)
     return CommandResult(_document(report_input), *output)
 
 
 def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     config = options.client_config()
+    archives = [] if config.genesis is None else local_archives(config.genesis, options.directory, options.node_dir)
 
     async def load() -> ReportInput:
         observations = await collect_observations(config, min(SURVEY_SECONDS, options.timeout), note)
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
-            return await load_from_cluster(client, observations, last)
+            return await load_from_cluster(client, observations, last, archives)
 
     return asyncio.run(load())
 
@@ -128,6 +139,7 @@ def _document(report_input: ReportInput) -> dict[str, object]:
         "audit_head": report_input.head,
         "first_entry": data.first,
         "audit_size": data.size,
+        "missing_entries": report_input.gap,
         "begin_ms": data.begin_ms,
         "end_ms": data.end_ms,
         "proposals": [

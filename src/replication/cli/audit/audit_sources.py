@@ -1,23 +1,29 @@
-"""The input of a report, from one node of a running cluster or from an audit log export."""
+"""The input of a report, from one node of a running cluster or from exports, and from archives."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Finding, Observations, diagnose
 from replication.api.messages import EntryInfo, UnmetCondition
+from replication.cli.audit.archive_files import naming, read_lines
 from replication.cli.audit.audit_summary import ReportData, build_report_data
+from replication.cli.common.output import note
 from replication.client import AsyncClient, merge
+from replication.errors import NotFoundError, VerificationError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import AuditEventType
+from replication.storage.archives import Archive
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
-from replication.verify import verify_export
+from replication.verify import ExportReport, verify_export
 
 DEFAULT_ENTRIES: Final = 20_000
 """The number of recent audit entries that a report covers by default."""
@@ -53,6 +59,7 @@ class ReportInput:
         head: The head hash of the audit log.
         live: The state of the running cluster, or None for a report on an export.
         missing: The unmet requirements of each open proposal, by proposal ID.
+        gap: The number of entries in the report's range that are archived, and that no available archive has.
     """
 
     name: str
@@ -63,15 +70,19 @@ class ReportInput:
     head: str = ""
     live: LiveStatus | None = None
     missing: Mapping[str, Sequence[UnmetCondition]] = field(default_factory=dict)
+    gap: int = 0
 
 
-async def load_from_cluster(client: AsyncClient, observations: Observations, last: int) -> ReportInput:
+async def load_from_cluster(
+    client: AsyncClient, observations: Observations, last: int, archives: Sequence[Archive]
+) -> ReportInput:
     """Build the input of a report from the unverified audit log of the first node that responds.
 
     Args:
         client: The client for the cluster.
         observations: The state of the nodes.
         last: The number of recent audit entries to include.
+        archives: The archives that supply the entries which the node no longer has.
 
     Raises:
         ResponseError: The node returned invalid entries.
@@ -85,9 +96,17 @@ async def load_from_cluster(client: AsyncClient, observations: Observations, las
     for event_type in HISTORY_EVENT_TYPES:
         entries += await _read_entries(client, node, range(start), event_type, MAX_HISTORY_ENTRIES)
     entries += await _read_entries(client, node, range(start, head.audit_size), "", last)
-    data = _summarize(entries, None if genesis is None else genesis.epoch, start)
-    open_ids = [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]
-    missing = {name: (await client.get_proposal(name, node=node)).missing for name in open_ids}
+    collected = ExportedEntries(last)
+    collected.start = start
+    evidence = {entry.proposal_id: entry.evidence for entry in entries if entry.event_type == AuditEventType.PROPOSE}
+    collected.add(map(read_entry, entries), evidence)
+    if genesis is not None:
+        _add_exports(collected, archives, genesis, last, head.audit_size)
+    data = build_report_data(collected.entries, None if genesis is None else genesis.epoch, start, collected.evidence)
+    missing = {}
+    for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
+        with suppress(NotFoundError):  # Its tally is in a gap.
+            missing[name] = (await client.get_proposal(name, node=node)).missing
     epoch = None if genesis is None else await client.epoch(node=node)
     return ReportInput(
         name=status.name if genesis is None else genesis.name,
@@ -101,29 +120,59 @@ async def load_from_cluster(client: AsyncClient, observations: Observations, las
         head=head.audit_head,
         live=_live_status(observations, epoch),
         missing=missing,
+        gap=_gap(collected, head.audit_size),
     )
 
 
-def load_from_export(lines: Iterable[bytes], genesis: Genesis, last: int) -> ReportInput:
-    """Verify an audit log export, and build the input of a report from its `last` entries.
+def load_from_exports(exports: Sequence[Archive], genesis: Genesis, last: int) -> ReportInput:
+    """Build the input of a report from the `last` entries of sorted exports, and verify the exports that it uses.
 
     Raises:
-        VerificationError: The export is invalid.
+        VerificationError: The newest export is invalid.
     """
-    entries = ExportedEntries(last)
-    verified = verify_export(entries.watch(lines), genesis)
+    *older, newest = sorted(exports, key=lambda export: export.last)
+    entries, verified = _read_export(newest.path, genesis, last)
+    _add_exports(entries, older, genesis, last, verified.size)
     return ReportInput(
         name=genesis.name,
         cluster_id=verified.cluster,
         generated_ms=host_time_ms(),
         source=(
-            f"This report uses an audit log export with {verified.size:,} entries, in which every signature, "
+            f"This report uses exports of an audit log with {verified.size:,} entries, in which every signature, "
             "tally and commit was verified against the genesis file. A truncated export would also pass "
             "verification, so compare its head hash with the head hashes of several nodes."
         ),
         data=build_report_data(entries.entries, genesis.epoch, entries.start, entries.evidence),
         head=verified.head,
+        gap=_gap(entries, verified.size),
     )
+
+
+def _read_export(path: Path, genesis: Genesis, last: int) -> tuple[ExportedEntries, ExportReport]:
+    entries = ExportedEntries(last)
+    with naming(path):
+        return entries, verify_export(entries.watch(read_lines(path)), genesis)
+
+
+def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], genesis: Genesis, last: int, size: int) -> None:
+    """Fill the gaps below `size` from the newest exports. Another copy takes the place of a damaged file."""
+    finished = set[tuple[int, int]]()
+    for export in sorted(exports, key=lambda export: export.last, reverse=True):
+        if export[:2] in finished or not _gap(entries, size):
+            continue
+        try:
+            found, verified = _read_export(export.path, genesis, last)
+        except (OSError, VerificationError) as error:
+            note(f"warning: {error}")
+            continue
+        if verified.size <= entries.start:
+            return
+        finished.add(export[:2])
+        entries.add((entry for entry in found.entries if entry.sequence < size), found.evidence)
+
+
+def _gap(entries: ExportedEntries, size: int) -> int:
+    return size - entries.start - sum(entry.sequence >= entries.start for entry in entries.entries)
 
 
 async def _read_entries(
@@ -140,12 +189,6 @@ async def _read_entries(
         entries += wanted
         start = wanted[-1].sequence + 1
     return entries
-
-
-def _summarize(entries: Iterable[EntryInfo], first_epoch: Epoch | None, start: int) -> ReportData:
-    ordered = sorted(entries, key=lambda entry: entry.sequence)
-    evidence = {entry.proposal_id: entry.evidence for entry in ordered if entry.event_type == AuditEventType.PROPOSE}
-    return build_report_data(map(read_entry, ordered), first_epoch, start, evidence)
 
 
 def _live_status(observations: Observations, epoch: Epoch | None) -> LiveStatus | None:

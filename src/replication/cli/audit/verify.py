@@ -1,10 +1,10 @@
-"""The `acp verify` command, and helpers for reading the files that commands verify."""
+"""The `acp verify` command."""
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Annotated
@@ -14,17 +14,19 @@ from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication._util.codec import MalformedError, decode, normalize_text_file
+from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines
 from replication.cli.common.options import (
     DirectoryOption,
     GenesisOption,
     load_trusted_genesis,
 )
-from replication.cli.common.output import CommandResult, pairs, result_line, table
+from replication.cli.common.output import CommandResult, pairs, progress_bar, result_line, table
 from replication.cli.common.permit_views import audit_report
 from replication.cli.common.views import call_fields
 from replication.consensus.holds import RELEASE
-from replication.errors import VerificationError
+from replication.errors import CallerError, VerificationError
 from replication.schema.genesis import Genesis
+from replication.storage.archives import Archive, archive_name, find_gaps
 from replication.ui.html import moment
 from replication.ui.text.calls import Call, render_restriction
 from replication.ui.text.describe import describe_logged_grant
@@ -33,22 +35,24 @@ from replication.ui.text.labels import word_for
 from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertificate
 from replication.verify.epochs import EpochsFile
-from replication.verify.errors import read, require
-from replication.verify.export import MAX_LINE_BYTES, is_export
+from replication.verify.errors import read
+from replication.verify.export import ExportChain, ExportReport, is_export
 from replication.verify.permits import PermitAudit
 from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
 def verify(
     files: Annotated[
-        list[Path],
+        list[Path] | None,
         typer.Argument(
-            metavar="FILE...",
-            help="Decision certificate, audit log export, or proofs saved by 'acp permits'. Use - for stdin.",
+            metavar="[PATH]...",
+            help="Decision certificate, proofs saved by 'acp permits', or exports, archives and their directories. "
+            "Use - for stdin. Default: the archives of the nodes on this host.",
         ),
-    ],
+    ] = None,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
+    node_dir: Annotated[Path | None, "Node directory, to use instead of --dir. Default: $ACP_NODE_DIR."] = None,
     epochs: Annotated[
         Path | None,
         (
@@ -58,10 +62,11 @@ def verify(
         "PATH",
     ] = None,
 ) -> CommandResult:
-    """Verify a decision certificate or an audit log export offline.
+    """Verify a decision certificate, an audit log export or archives offline.
 
-    Verification needs only the genesis file. The command exits with code 7 if verification fails. To verify
-    archives and a later export as one chain, list them with the oldest first.
+    Verification needs only the genesis file. The command exits with code 7 if verification fails. The archives of
+    any voters and a later export are verified as one chain. Without --genesis, the archives on this host that precede
+    an export are included.
 
     The genesis file alone cannot show that a key has been retired, so an attacker who steals a quorum of retired keys
     can forge a certificate. Use --epochs to reject retired keys.
@@ -69,22 +74,22 @@ def verify(
     Examples:
         acp verify decision.json --genesis genesis.json
         acp verify audit.jsonl --dir cluster --epochs cluster/gate
-        acp verify archives/node-1-*.jsonl audit.jsonl --genesis genesis.json
+        acp verify /mnt/archives audit.jsonl --genesis genesis.json
+        acp verify --node-dir /var/lib/acp/node-1
     """
+    default = os.environ.get("ACP_NODE_DIR")
+    directory = node_dir or directory or (Path(default) if default else None)
     trusted = load_trusted_genesis(genesis, directory)
-    known_epochs = None if epochs is None else load_epochs(epochs, trusted)
-    lines = chain.from_iterable(map(read_lines, files))
+    known_epochs = EpochChain(trusted) if epochs is None else load_epochs(epochs, trusted)
+    files = files or []
+    if len(files) != 1 or files[0].is_dir() or (files[0].is_file() and _is_export_file(files[0])):
+        local = [] if files and genesis else local_archives(trusted, directory)
+        archives = _with_preceding(expand(files, trusted), local) if files else local
+        return _export_result(_verify_chain(archives, known_epochs))
+    lines = read_lines(files[0])
     first = next(lines, b"")
-    if is_export(first):
-        fields = {"valid": True, **to_builtins(verify_export(chain([first], lines), trusted, known_epochs))}
-        conclusion = "The audit log is valid: every signature, tally and commit was verified."
-        if fields["checkpoint"]:
-            conclusion = (
-                f"The audit log is valid after block {fields['checkpoint']}. The earlier blocks were not verified. "
-                "To verify them, list their archives first."
-            )
-        return CommandResult(fields, pairs(fields), result_line(conclusion))
-    require(len(files) == 1, f"{files[0]} is not an archive or an export. Verify other files one at a time.")
+    if is_export(first):  # The export comes from a pipe.
+        return _export_result(verify_export(chain([first], lines), trusted, known_epochs))
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
         return audit_report(read(content, PermitAudit), trusted, known_epochs)
@@ -92,6 +97,46 @@ def verify(
     return CommandResult(
         {"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *render_certificate(report)
     )
+
+
+def _is_export_file(path: Path) -> bool:
+    with naming(path):
+        return path.suffix == ".gz" or is_export(next(read_lines(path), b""))
+
+
+def _with_preceding(given: list[Archive], local: list[Archive]) -> list[Archive]:
+    """Add the local archives that lead to the given files. Operators may have moved older archives away."""
+    start = given[0].first
+    preceding = [archive for archive in local if archive.first < start]
+    gaps = find_gaps(preceding, start - 1) if preceding else []
+    return [*(archive for archive in preceding if not gaps or archive.first > gaps[-1][1]), *given]
+
+
+def _verify_chain(archives: Sequence[Archive], known: EpochChain) -> ExportReport:
+    """Verify sorted files as one chain, and name the file that is missing or damaged."""
+    exports = ExportChain(known)
+    with progress_bar("Verifying the archives") as show:
+        for index, archive in enumerate(archives):
+            show(index, len(archives))
+            if exports.report is not None and exports.report.height + 1 < archive.first < sys.maxsize:
+                name = archive_name("*", exports.report.height + 1, archive.first - 1)
+                raise VerificationError(f"{name} is missing before {archive.path}. Add the archives of another voter.")
+            with naming(archive.path):
+                exports.add(read_lines(archive.path))
+    if exports.report is None:
+        raise CallerError("This host has no archives of the cluster. Specify the files or the directory to verify.")
+    return exports.report
+
+
+def _export_result(report: ExportReport) -> CommandResult:
+    fields = {"valid": True, **to_builtins(report)}
+    conclusion = "The audit log is valid: every signature, tally and commit was verified."
+    if report.checkpoint:
+        conclusion = (
+            f"The audit log is valid after block {report.checkpoint}. The earlier blocks were not verified. "
+            f"To verify them, add their archives, such as {archive_name('*', 0, report.checkpoint)}."
+        )
+    return CommandResult(fields, pairs(fields), result_line(conclusion))
 
 
 def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
@@ -145,17 +190,6 @@ def load_epochs(path: Path, trusted: Genesis) -> EpochChain:
         raise VerificationError(f"Cannot read epoch proofs from {path}: {error}") from error
     epoch_chain.follow(source.proofs if isinstance(source, EpochsFile) else source.epochs)
     return epoch_chain
-
-
-def read_lines(path: Path) -> Iterator[bytes]:
-    """Yield the non-empty lines of a file, or of stdin if the path is ``-``.
-
-    A line longer than `MAX_LINE_BYTES` is yielded in several chunks.
-    """
-    with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as stream:
-        while line := stream.readline(MAX_LINE_BYTES + 2):
-            if normalize_text_file(line):
-                yield line
 
 
 def join_chunks(chunks: Iterable[bytes], limit: int) -> bytes:

@@ -167,7 +167,7 @@ COMMANDS: Final[Commands] = {
         "mcp proxy": (".agents.mcp:proxy", "Run an MCP server behind a proxy that enforces permits and holds."),
     },
     "Auditing": {
-        "verify": (".audit.verify:verify", "Verify a decision certificate or an audit log export offline."),
+        "verify": (".audit.verify:verify", "Verify a decision certificate, an audit log export or archives offline."),
         "audit": (
             "",
             """Read, verify, export and summarize the audit log.

@@ -162,6 +162,6 @@ def _attempt(request: Callable[[str], T], voter: str) -> T | ReplicationError:
         try:
             return request(voter)
         except ReplicationError as error:
-            if not isinstance(error, NotFoundError) or time.monotonic() > deadline:
+            if not isinstance(error, NotFoundError) or error.reason == "ARCHIVED" or time.monotonic() > deadline:
                 return error
         time.sleep(POLL_SECONDS)

@@ -10,6 +10,7 @@ import typer
 
 from replication._util.codec import decode, encode
 from replication.api.messages import ProposalInfo
+from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.audit.audit import write_lines
 from replication.cli.audit.verify import render_certificate
 from replication.cli.common import views
@@ -19,9 +20,12 @@ from replication.cli.common.options import (
     ProposalArgument,
     connection_flags,
 )
-from replication.cli.common.output import CommandResult, is_stdout_terminal, print_verbatim, table
+from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.client import Client
+from replication.client.async_client import Certificate
+from replication.errors import NotFoundError, UnavailableError
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
+from replication.verify import verify_certificate
 from replication.verify.certificate import DecisionCertificate
 
 
@@ -46,6 +50,8 @@ def list_proposals(
     if only_open:
         return _list_open(client, listed, connection_flags(ctx))
     proposals = sorted(listed, key=lambda proposal: proposal.action == "permit" and not proposal.decided)
+    if not unconfirmed and client.audit_entries(0, 1).archived_size:
+        note("Archived proposals are not listed. Read one with `acp show ID`, or all with `acp audit report --json`.")
     columns = ("proposal", "action", "target", "result", "votes", "time")
     return CommandResult([_list_item(item) for item in proposals], table("", columns, map(views.list_row, proposals)))
 
@@ -107,7 +113,7 @@ def close(options: ConnectionOptions, proposal_id: ProposalArgument) -> CommandR
 
 
 def certificate(
-    client: Client,
+    options: ConnectionOptions,
     proposal_id: ProposalArgument,
     output: OutputOption = None,
     output_format: Annotated[
@@ -120,17 +126,27 @@ def certificate(
             ),
         ),
     ] = "json",
+    archives: ArchivesOption = None,
 ) -> CommandResult | None:
     """Fetch the decision certificate of a proposal.
 
     The certificate is verified if the genesis file is available. On a terminal, the command prints a summary of the
-    verified certificate. Use --output or a pipe to get the certificate itself.
+    verified certificate. Use --output or a pipe to get the certificate itself. If the proposal is archived, or the
+    cluster is down, the command reads the archives.
 
     Examples:
         acp proposal certificate 5 -o decision.json
         acp proposal certificate 5 --format dsse -o envelope.json
     """
-    fetched = client.certificate(proposal_id)
+    with options.open() as client:
+        try:
+            fetched = client.certificate(proposal_id)
+        except (NotFoundError, UnavailableError) as error:
+            from replication.cli.audit.archived_proposal import from_archives  # The import is slow.
+
+            with from_archives(error, proposal_id, client, options, archives) as archived:
+                text = archived.certificate()
+            fetched = Certificate(text, verify_certificate(text, client.epoch_chain().genesis, client.epoch_chain()))
     text = fetched.text.removesuffix("\n") if output_format == "json" else _envelope(fetched.text.removesuffix("\n"))
     if output is not None:
         write_lines(output, [text])

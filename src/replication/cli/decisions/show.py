@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
+from replication.api.messages import ProposalInfo
+from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.common import views
-from replication.cli.common.options import (
-    ProposalArgument,
-)
+from replication.cli.common.options import ConnectionOptions, ProposalArgument
 from replication.cli.common.output import CommandResult
 from replication.cli.decisions.grants import grants_in_force
 from replication.client import Client
+from replication.errors import NotFoundError
 
 
-def show(client: Client, proposal_id: ProposalArgument) -> CommandResult:
+def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: ArchivesOption = None) -> CommandResult:
     """Show the details of a proposal.
 
     The output includes the evidence, each vote and its reason, the votes that are still needed, the deadline, and the
-    execution status.
+    execution status. An archived proposal is read from the archives.
 
     Examples:
         acp show 5
         acp show prop-0005 --json
     """
-    proposal = client.get_proposal(proposal_id)
+    with options.open() as client:
+        try:
+            proposal = client.get_proposal(proposal_id)
+        except NotFoundError as error:
+            from replication.cli.audit.archived_proposal import from_archives  # The import is slow.
+
+            with from_archives(error, proposal_id, client, options, archives, with_receipts=True) as archived:
+                proposal = archived.info()
+        return _describe(client, proposal)
+
+
+def _describe(client: Client, proposal: ProposalInfo) -> CommandResult:
     membership = client.voters()
     details = views.render_proposal(
         proposal, membership, client.epochs_for(proposal), views.awaited_approvals(client, proposal)

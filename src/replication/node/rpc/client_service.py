@@ -770,7 +770,10 @@ def _row(store: Store, proposal_id: str) -> Row:
     number = parse_proposal_id(proposal_id)
     row = store.row(number)
     if row is None and len(store.genesis.document.holds) < number <= store.state.proposals:
-        raise ArchivedError(f"{proposal_id} is archived. Find it with `acp audit report --from ARCHIVE --json`.")
+        raise ArchivedError(
+            f"{proposal_id} has ended and is archived. Run `acp show {proposal_id}` on a node's host, or add "
+            "--archives DIR with a copy of the archives."
+        )
     if row is None:
         message = f"Proposal {proposal_id} does not exist. Run `acp proposal list` to see the proposals."
         if origin := store.genesis.document.hold_origin(parse_proposal_id(proposal_id)):

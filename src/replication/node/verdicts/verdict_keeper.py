@@ -22,7 +22,7 @@ from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
 from replication.ledger.results import Reason
-from replication.ledger.state import DAY_MS
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
 from replication.node.runtime.driver import Driver
@@ -255,7 +255,8 @@ class VerdictKeeper:
         keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
         verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
         reviews = await self._find_reviews(sorted({call.request for call in calls}))
-        return messages.FoundCalls(tuple(map(logged_verdict, verdicts)), tuple(reviews))
+        forgotten_ms = await self._driver.read(_forgotten_ms)
+        return messages.FoundCalls(tuple(map(logged_verdict, verdicts)), tuple(reviews), forgotten_ms)
 
     async def _find_reviews(self, requests: Sequence[str]) -> list[messages.CallReview]:
         reviews = list[messages.CallReview]()
@@ -333,6 +334,13 @@ def logged_verdict(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdi
         time_of(stored.record),
         excerpt.explanation if excerpt else None,
         details_of(stored.record),
+    )
+
+
+def _forgotten_ms(store: Store) -> int:
+    """Return the time before which the node's checkpoint may have dropped the short record of a review, or 0."""
+    return (
+        max(0, store.block(store.base.height)[0].header.time_ms - REMEMBERED_DAYS * DAY_MS) if store.base.height else 0
     )
 
 

@@ -188,11 +188,13 @@ class Console:
         return await self.cache.ask(request)
 
     async def find_proposal(self, proposal_id: str) -> messages.ProposalInfo:
-        """Return a proposal, or raise an HTTP 404 error."""
+        """Return a proposal, or raise the HTTP error 404, or 410 if it is archived."""
         try:
             return await self.ask(messages.GetProposalRequest(proposal_id))
-        except (NotFoundError, UsageError):
-            raise HTTPException(404, "Proposal not found. It may be archived, or be from a previous cluster.") from None
+        except (NotFoundError, UsageError) as error:
+            if error.reason == "ARCHIVED":
+                raise HTTPException(410, str(error)) from None
+            raise HTTPException(404, "Proposal not found. It may be from a previous cluster.") from None
 
     async def find_grant(
         self, proposal_id: str, grant: messages.Grant, signers: Sequence[str]

@@ -159,6 +159,7 @@ class Notification:
         problem: The cause of a `CLUSTER_UNAVAILABLE` event.
         epochs: The verified epochs, which are used to describe a governance change.
         awaited_approvals: The approvals that the node is waiting for, if it uses the `approvers` policy.
+        missed: The ID of a proposal that was archived before its end was reported. `proposal` is then None.
     """
 
     event: EventType
@@ -166,6 +167,7 @@ class Notification:
     problem: str = ""
     epochs: EpochChain | None = None
     awaited_approvals: str = ""
+    missed: str = ""
 
     @property
     def action(self) -> str:
@@ -253,6 +255,8 @@ class NotificationBuilder:
 
     def _headline(self, notification: Notification, now_ms: int) -> str:
         proposal = notification.proposal
+        if notification.missed:
+            return f"{notification.missed} has ended and is archived"
         if proposal is None:
             is_resolved = notification.event is EventType.RESOLVED
             return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
@@ -271,6 +275,8 @@ class NotificationBuilder:
 
     def _details(self, notification: Notification, membership: Membership | None, now_ms: int) -> list[str]:
         proposal = notification.proposal
+        if notification.missed:
+            return ["The notifier missed the decision. Read it on a node's host:", f"acp show {notification.missed}"]
         if proposal is None:
             return [defang(notification.problem), "acp doctor"]
         changes = describe_proposal(proposal, notification.epochs).differences

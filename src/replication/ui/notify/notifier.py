@@ -172,6 +172,8 @@ class Notifier:
         """The result of the latest poll for tool calls, or None while no node responds."""
         self._call_ids: set[str] = set()
         """The IDs of the tracked proposals that are known to be tool calls."""
+        self._missed: set[str] = set()
+        """The IDs of the tracked proposals that were archived before their end was reported."""
         self._outage = ""
         # The cluster ID comes from local files, so that incident keys stay the same while no node responds.
         genesis = client.config.genesis
@@ -264,13 +266,16 @@ class Notifier:
         return _Snapshot(calls, frozenset(), membership)
 
     async def _fetch_tracked(self, subject: str) -> ProposalInfo | None:
-        """Return a tracked proposal, or stop tracking it if the node does not have it, as after an archive."""
+        """Return a tracked proposal, or None if the node does not have it, as after an archive."""
         try:
             return await self._client.get_proposal(subject)
         except NotFoundError as error:
-            logger.warning("cannot report how %s ended: %s", subject, error)
-            for service in self._services:
-                service.sent.pop(subject, None)
+            if error.reason != "ARCHIVED":  # The state file is from another cluster, or the node is behind.
+                for service in self._services:
+                    service.sent.pop(subject, None)
+            if subject not in self._missed:
+                logger.warning("cannot report how %s ended: %s", subject, error)
+            self._missed = (self._missed | {subject}) & self._tracked()
             return None
 
     def _tracked(self) -> set[str]:
@@ -318,6 +323,12 @@ class Notifier:
         ):
             wanted = EventType.CLUSTER_UNAVAILABLE in self._builder.settings.events
             notifications += [Notification(EventType.CLUSTER_UNAVAILABLE, problem=self._outage)] * wanted
+        for subject in self._missed & service.sent.keys():
+            is_wanted = service.is_pager or EventType.DECIDED in self._builder.settings.events
+            if is_wanted and EventType(service.sent[subject][-1]).severity != "success":
+                notifications.append(Notification(EventType.DECIDED, missed=subject))
+            else:
+                del service.sent[subject]
         return notifications + self._due_in(self._snapshot, service)
 
     def _collect_due_calls(self, service: NotificationService) -> list[Notification]:
@@ -348,7 +359,8 @@ class Notifier:
         membership = None if self._snapshot is None else self._snapshot.membership
         title, text = self._builder.message(detailed, membership, host_time_ms())
         subjects = [
-            CLUSTER if notification.proposal is None else notification.proposal.id for notification in notifications
+            (notification.missed or CLUSTER) if notification.proposal is None else notification.proposal.id
+            for notification in notifications
         ]
         if severity == "success" and not service.is_pager:
             severity = "info"  # Chat services would show a rejection with a green check mark.

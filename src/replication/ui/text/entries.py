@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
 from agent_consensus.formats.escape import concat
@@ -83,10 +83,21 @@ class ExportedEntries:
     """
 
     def __init__(self, last: int) -> None:
-        self.entries: list[Entry] = []
         self.evidence: dict[str, dict[str, Any] | None] = {}
         self.start = 0
+        self._entries: dict[int, Entry] = {}
         self._last = last
+
+    @property
+    def entries(self) -> list[Entry]:
+        """The collected entries in order. An entry that several exports contain appears once."""
+        ordered = (entry for _, entry in sorted(self._entries.items()))
+        return [entry for entry in ordered if entry.sequence >= self.start or entry.event_type in HISTORY_EVENT_TYPES]
+
+    def add(self, entries: Iterable[Entry], evidence: Mapping[str, dict[str, Any] | None]) -> None:
+        """Add entries, and the evidence of their proposals."""
+        self._entries.update((entry.sequence, entry) for entry in entries)
+        self.evidence |= {name: value for name, value in evidence.items() if self.evidence.get(name) is None}
 
     def watch(self, lines: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the lines of an export unchanged, and collect their audit entries."""
@@ -94,16 +105,11 @@ class ExportedEntries:
             yield line
             block = read(line, Export | StateLine)  # type: ignore[arg-type]  # A union is no type.
             if isinstance(block, Export):
-                self.start = max(0, block.size - self._last)
-                self.entries = []
-            if not isinstance(block, ExportedBlock):
-                continue
-            entries = block.entries
-            if entries and entries[-1].sequence >= self.start:
-                self.evidence |= block.disclosed()
-            self.entries += [
-                entry for entry in entries if entry.sequence >= self.start or entry.event_type in HISTORY_EVENT_TYPES
-            ]
+                self.start = max(self.start, block.size - self._last)
+            elif isinstance(block, ExportedBlock) and block.entries and block.entries[-1].sequence >= self.start:
+                self.add(block.entries, block.disclosed())
+            elif isinstance(block, ExportedBlock):
+                self.add((entry for entry in block.entries if entry.event_type in HISTORY_EVENT_TYPES), {})
 
 
 def summarize_entry(entry: Entry) -> str:

@@ -21,6 +21,7 @@ _LABELS: Final[dict[str, tuple[str, Tone]]] = {
     "expired": ("Expired", "odd"),
     "withdrawn": ("Withdrawn", "odd"),
     "canceled": ("Canceled", "odd"),
+    "archived": ("Archived", "odd"),
     "agent_stopped": ("Agent stopped", "odd"),
     "no_quorum": ("No quorum", "odd"),
     "not_executed": ("Approved, not executed", "odd"),

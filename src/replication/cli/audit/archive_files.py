@@ -1,0 +1,121 @@
+"""Finds and reads the archives and exports that a command is given, or that are on this host."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import sys
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from io import BufferedReader
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from replication._util.codec import normalize_text_file
+from replication.cli.common.output import note
+from replication.errors import CallerError, ReplicationError, VerificationError
+from replication.schema.genesis import Genesis
+from replication.storage.archives import Archive, list_archives
+from replication.verify.errors import read
+from replication.verify.export import MAX_LINE_BYTES, Export
+from replication.verify.genesis_file import load_genesis
+
+INSTALLED_NODES: Final = Path("/var/lib/acp")
+"""The directory that contains the node directories under systemd, and in a container."""
+
+ArchivesOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        metavar="DIR",
+        exists=True,
+        file_okay=False,
+        help="Directory with archives. Can be repeated. Default: the archives of the nodes on this host.",
+    ),
+]
+
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+
+
+def read_lines(path: Path) -> Iterator[bytes]:
+    """Yield the non-empty lines of a plain or compressed file, or of stdin if the path is ``-``.
+
+    A line longer than `MAX_LINE_BYTES` is yielded in several chunks.
+
+    Raises:
+        VerificationError: The compressed data is damaged.
+    """
+    with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+        is_compressed = isinstance(file, BufferedReader) and file.peek(2).startswith(_GZIP_MAGIC)
+        stream = gzip.GzipFile(fileobj=file) if is_compressed else file
+        try:
+            while line := stream.readline(MAX_LINE_BYTES + 2):
+                if normalize_text_file(line):
+                    yield line
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+            raise VerificationError(f"the compressed data is damaged ({error})") from error
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Add the name of a file to the errors of its verification."""
+    try:
+        yield
+    except VerificationError as error:
+        advice = ". Replace the file with another voter's archive of the same blocks." * (path.suffix == ".gz")
+        raise VerificationError(f"{path}: {error}{advice}") from error
+
+
+def archives_in(directories: Iterable[Path], genesis: Genesis) -> list[Archive]:
+    """Return the archives in archive directories, node directories and cluster directories, oldest first.
+
+    Nodes of other clusters are left out. A directory that cannot be listed causes a warning.
+    """
+    from replication.node.setup.config import read_config
+    from replication.node.setup.directory import NodeDirectory
+
+    places = set[Path]()
+    for directory in directories:
+        places.add(directory)
+        with suppress(OSError):
+            for node in map(NodeDirectory, (directory, *(file.parent for file in directory.glob("*/config.toml")))):
+                with suppress(OSError, ReplicationError):  # It is no node directory, or belongs to another user.
+                    if load_genesis(node.genesis).cluster == genesis.cluster:
+                        places.add(node.archives(read_config(node.config)))
+    archives = set[Archive]()
+    for place in places:
+        try:
+            archives.update(list_archives(place.resolve()))
+        except OSError as error:
+            note(f"warning: Cannot look for archives in {place}: {error.strerror}. Run the command as its owner.")
+    return sorted(archives)
+
+
+def local_archives(genesis: Genesis, *selected: Path | None) -> list[Archive]:
+    """Return the archives of a cluster's nodes on this host. `selected` has the values of --dir and --node-dir."""
+    installed = INSTALLED_NODES if os.access(INSTALLED_NODES, os.R_OK) else None
+    return archives_in(map(Path, filter(None, (*selected, os.environ.get("ACP_NODE_DIR"), installed))), genesis)
+
+
+def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:
+    """Return the given exports and the archives in the given directories, in the order in which they form a chain.
+
+    Raises:
+        CallerError: A directory has no archives.
+        VerificationError: A file is not an export.
+    """
+    archives = set[Archive]()
+    for path in paths:
+        if path.is_dir():
+            if not (found := archives_in([path], genesis)):
+                raise CallerError(f"{path} contains no archives. Specify the directory with the .jsonl.gz files.")
+            archives.update(found)
+        elif path.is_file():
+            with naming(path):
+                first = read(next(read_lines(path), b""), Export, "the file is not an archive or an export: ")
+            archives.add(Archive(first.checkpoint and first.checkpoint + 1, first.height, "", path.resolve()))
+        else:  # A pipe can be read only once, so it is taken to have the newest blocks.
+            archives.add(Archive(sys.maxsize, sys.maxsize, "", path))
+    return sorted(archives)

@@ -1,0 +1,208 @@
+"""Tests of reading proposals, certificates, reports and chains from the archives of several voters."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tests.support.checkpoints import archive_all
+from tests.support.ledger_builder import LedgerBuilder
+
+from replication._util.codec import decode
+from replication._util.limits import format_proposal_id
+from replication.activity import decisions
+from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
+from replication.cli.audit.archive_files import archives_in, expand
+from replication.cli.audit.archived_proposal import ArchivedProposal
+from replication.cli.audit.audit_sources import load_from_exports
+from replication.cli.audit.verify import _verify_chain, _with_preceding
+from replication.errors import VerificationError
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.node.rpc import responses
+from replication.schema.epochs import Add, Remove
+from replication.storage.archives import archive_name
+from replication.ui.ocsf import ocsf_event
+from replication.verify import EpochChain, verify_certificate
+from replication.verify.export import Export
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+@dataclass
+class History:
+    """A ledger with the archives of two voters, and its finished proposals as the node last served them."""
+
+    builder: LedgerBuilder
+    directory: Path
+    served: dict[str, tuple[ProposalInfo, bytes]] = field(default_factory=dict)
+
+    def archive(self) -> None:
+        store = self.builder.store
+        for row in store.rows(0, 1000):
+            if row.tally is not None:
+                described = responses.proposal(store, row), self.builder.certificate(row.number)
+                self.served[format_proposal_id(row.number)] = described
+        lines = archive_all(self.builder)
+        first = decode(lines[0].strip(), Export)
+        for voter in "m1", "m2":
+            name = archive_name(voter, first.checkpoint and first.checkpoint + 1, first.height)
+            (self.directory / name).write_bytes(gzip.compress(b"".join(lines)))
+
+    def files(self, voter: str) -> list[Path]:
+        return sorted(self.directory.glob(f"{voter}-*"))
+
+    def read(self, proposal_id: str) -> tuple[ProposalInfo, bytes] | None:
+        archived = ArchivedProposal(proposal_id, EpochChain(self.builder.genesis))
+        is_found = archived.search(archives_in([self.directory], self.builder.genesis), with_receipts=True)
+        return (archived.info(), archived.certificate().encode()) if is_found else None
+
+    def verify(self, *paths: Path) -> Any:
+        genesis = self.builder.genesis
+        return _verify_chain(expand(paths or [self.directory], genesis), EpochChain(genesis))
+
+
+@pytest.fixture
+def history(fast_signatures: None, tmp_path: Path) -> History:
+    """Provide archives that separate the proposal, votes, tally and receipt of prop-0001, across changes of epoch."""
+    builder = LedgerBuilder()
+    history = History(builder, tmp_path)
+    first = builder.proposal("terminate", evidence={"text": "x" * 5000}, window_ms=0, expiry_ms=0)
+    builder.block(builder.batch(first))
+    history.archive()
+    builder.block(*builder.votes(first, "m1 m2"))
+    builder.change(Add(builder.voter("x1")))
+    builder.approved_permit(builder.request())
+    history.archive()
+    builder.change(Remove("x1"))
+    builder.block(*builder.votes(first, "m3 m4"))
+    builder.decide("quarantine", "held")
+    builder.decide(reject=True)
+    history.archive()
+    builder.block(builder.receipt("m1", first), builder.batch(builder.proposal("escalate", window_ms=0)))
+    history.archive()
+    builder.decide("release")
+    for _ in range(REMEMBERED_DAYS + 1):
+        builder.block(after_ms=DAY_MS)
+    history.archive()
+    history.archive()
+    return history
+
+
+def rewrite(path: Path, change: Callable[[bytes], bytes]) -> None:
+    path.write_bytes(gzip.compress(change(gzip.decompress(path.read_bytes()))))
+
+
+DAMAGE: dict[str, Callable[[Path], object]] = {
+    "empty": lambda path: path.write_bytes(b""),
+    "truncated": lambda path: path.write_bytes(path.read_bytes()[:1500]),
+    "overwritten": lambda path: path.write_bytes(path.read_bytes()[:500] + bytes(50) + path.read_bytes()[550:]),
+    "forged reason": lambda path: rewrite(path, lambda text: text.replace(b'"approve"', b'"abstain"')),
+    "forged absence": lambda path: rewrite(
+        path, lambda text: b"".join(line for line in text.splitlines(True) if b'"event_type":"propose"' not in line)
+    ),
+}
+
+
+def test_archives_with_gaps_in_each_voter_serve_every_proposal_as_the_node_did(history: History) -> None:
+    for path in *history.files("m1")[::2], *history.files("m2")[1::2]:
+        path.unlink()
+    assert history.builder.store.row(1) is None
+    assert {info.status for info, _ in history.served.values()} == {"executed", "decided", "expired"}
+    assert {name: history.read(name) for name in history.served} == history.served
+    assert verify_certificate(history.served["prop-0001"][1], history.builder.genesis).authorizes
+    assert history.read("prop-0999") is None
+    assert (history.verify().checkpoint, history.verify().height) == (0, history.builder.store.base.height)
+
+
+def test_archive_with_the_tally_suffices_for_the_certificate(history: History) -> None:
+    needed = history.files("m1")[2]
+    for path in {*history.directory.iterdir()} - {needed}:
+        path.unlink()
+    assert (history.read("prop-0001") or ())[1:] == history.served["prop-0001"][1:]
+    needed.unlink()
+    assert history.read("prop-0001") is None
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_damaged_archive_is_named_and_another_copy_takes_its_place(
+    history: History, damage: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    damaged = history.files("m1")[2]
+    DAMAGE[damage](damaged)
+    assert {name: history.read(name) for name in history.served} == history.served
+    assert damaged.name in capsys.readouterr().err
+    genesis = history.builder.genesis
+    assert load_from_exports(expand([history.directory], genesis), genesis, 10_000).gap == 0
+    with pytest.raises(VerificationError, match=damaged.name):
+        history.verify()
+
+
+def test_chain_with_overlapping_exports_verifies_until_an_archive_is_missing(history: History) -> None:
+    genesis = history.builder.genesis
+    files = history.files("m1")
+    rest = history.directory / "rest.jsonl"
+    rest.write_bytes(b"".join(history.builder.export()))
+    joined = history.directory / "joined.jsonl.gz"
+    joined.write_bytes(b"".join(path.read_bytes() for path in files[:3]))
+    report = history.verify(rest, history.directory, files[1])
+    assert history.verify(rest, joined, *files[3:]) == report
+    assert (report.checkpoint, report.size) == (0, history.builder.store.state.size)
+    everything = load_from_exports(expand([rest, history.directory], genesis), genesis, 10_000)
+    assert (everything.gap, len(everything.data.proposals)) == (0, report.proposals)
+
+    for path in files[1], history.files("m2")[1]:
+        path.unlink()
+    with pytest.raises(VerificationError, match=files[1].name.removeprefix("m1")):
+        history.verify()
+    assert load_from_exports(expand([history.directory], genesis), genesis, 10_000).gap > 0
+    assert _with_preceding(expand([rest], genesis), archives_in([history.directory], genesis))[0].path == files[2]
+
+
+def test_finished_review_leaves_only_its_short_record() -> None:
+    def size_after(reviews: int) -> tuple[int, int]:
+        builder = LedgerBuilder()
+        for index in range(reviews):
+            builder.approved_permit(builder.request(key=f"key-{index}"))
+        builder.block(after_ms=2 * DAY_MS)
+        archive_all(builder)
+        return len(builder.store._connection.serialize()), sum(map(len, builder.export()))
+
+    for none, many in zip(size_after(0), size_after(50), strict=True):
+        assert many - none <= 50 * 3000
+
+
+@pytest.mark.parametrize(
+    ("archived", "pruned", "expected"),
+    [("", "", [3, 9]), ("m4", "m4", [3, 9]), ("m3", "m3 m4", [3, 9]), ("m1 m2", "m1 m2", [range(5), 9])],
+)
+def test_follow_decisions_reports_a_gap_only_if_more_than_f_voters_do(
+    archived: str, pruned: str, expected: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The voters in `pruned` omit the first tally, and those in `archived` admit that."""
+    genesis = LedgerBuilder().genesis
+
+    async def read_pages(_client: object, _panel: object, start: int) -> dict[str, EntryPage]:
+        def page(voter: str) -> EntryPage:
+            sequences = (number for number in (3, 9) if number >= max(start, 5 * (voter in pruned)))
+            items = tuple(EntryInfo(number, "tally", "", "", {}, 0, 0, "", "") for number in sequences)
+            return EntryPage(items, 10, 5 * (voter in archived))
+
+        return {voter: page(voter) for voter in ("m4", "m3", "m2", "m1")}
+
+    async def fetch(_panel: object, tally: Any) -> int:
+        return int(tally.sequence)
+
+    async def follow() -> list[object]:
+        return [item async for item in decisions.follow_decisions(None, is_following=False)]  # type: ignore[arg-type]
+
+    monkeypatch.setattr(decisions, "VoterPanel", lambda _: SimpleNamespace(epochs=EpochChain(genesis)))
+    monkeypatch.setattr(decisions, "_read_pages", read_pages)
+    monkeypatch.setattr(decisions, "_fetch_decision", fetch)
+    assert asyncio.run(follow()) == expected
+    assert ocsf_event(range(5), genesis, 0)["status_code"] == "entries_archived"
