@@ -246,13 +246,12 @@ _CORE: Final = "node/core/state_machine.py"
 _ENFORCER: Final = "permits/enforcer.py"
 _EQUIVOCATION: Final = "ordering/equivocation.py"
 _GRANT_INDEX: Final = "node/core/grants.py"
-_LIMIT_KEEPER: Final = "node/core/limit_keeper.py"
-_LIMIT_TOTALS: Final = "node/core/limit_totals.py"
 _MEMPOOL: Final = "ordering/mempool.py"
 _MESSAGES: Final = "ordering/messages.py"
 _PACEMAKER: Final = "ordering/pacemaker.py"
 _REPLICA: Final = "ordering/replica.py"
 _SAFETY_RULES: Final = "ordering/safety_rules.py"
+_VALIDATE: Final = "ledger/validate.py"
 _VALIDATION: Final = "ordering/validation.py"
 
 
@@ -448,22 +447,10 @@ BUGS: Final = (
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",
          ("storage/verdict_log.py", "self._tail.readall().splitlines()", "()")),
     # Limits and grants.
-    _bug("limited-signed-as-allow", "a call under a limit gets a permit without a proposal", f"{DEPLOYMENT}limits filled",
-         ("node/core/permit_evaluator.py", "VerdictValue.LIMITED if evaluation.is_limited else VerdictValue.ALLOW", "VerdictValue.ALLOW")),
-    _bug("open-calls-not-counted", "a limit counts only the approved calls", f"{DEPLOYMENT}limits filled",
-         (_LIMIT_TOTALS, " - self._reserved[Standing.WITHIN, charge.value]", "")),
-    _bug("excess-takes-room", "a large call that waits for approvers blocks the calls that fit", f"{DEPLOYMENT}limits filled",
-         (_LIMIT_TOTALS, "            return Standing.EXCESS\n", "            return Standing.UNCLASSIFIED\n")),
-    _bug("uncertain-excess-recorded", "a call that fails only beside unclassified calls is recorded as an excess", f"{DEPLOYMENT}limits diverge",
-         (_LIMIT_TOTALS, "Standing.EXCESS if is_certain else Standing.UNCLASSIFIED", "Standing.EXCESS")),
-    _bug("unclassified-calls-not-counted", "a restarted voter does not count the calls that were open", f"{DEPLOYMENT}limits diverge",
-         (_LIMIT_TOTALS, "room -= self._reserved[Standing.UNCLASSIFIED, charge.value]", "pass")),
-    _bug("limit-starts-empty", "a restart or a changed limit resets the total", f"{DEPLOYMENT}limits forgotten",
-         (_LIMIT_KEEPER, "self.counter.configure(policy_set, is_loading=True)", "self.counter.configure(policy_set, is_loading=False)")),
-    _bug("repair-empties-limits", "calls that left a window under a false time stay forgotten", f"{DEPLOYMENT}clock repair",
-         (_LIMIT_KEEPER, "if execution.base.awaits_repair:", "if False:")),
-    _bug("archived-calls-ignored", "a limit ignores the calls that were archived under a false time", f"{DEPLOYMENT}clock repair after an archive",
-         (_LIMIT_KEEPER, "totals.count(None, approved.approved_ms)", "pass")),
+    _bug("limited-signed-as-allow", "a call under a limit gets a permit without a charge", f"{DEPLOYMENT}limits filled",
+         ("node/core/permit_evaluator.py", "VerdictValue.LIMITED if evaluation.charges else VerdictValue.ALLOW", "VerdictValue.ALLOW")),
+    _bug("maximum-unchecked", "the ledger charges every call whose verdicts found room", f"{DEPLOYMENT}limits filled",
+         (_VALIDATE, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
     _bug("repair-keeps-grants", "a grant keeps an end that a false time has dated", f"{DEPLOYMENT}clock repair",
          ("ledger/apply.py", "state.grants = NO_GRANTS", "pass")),
     _bug("checkpoint-drops-grants", "a checkpoint omits the values of the grants in force", f"{DEPLOYMENT}archives",
@@ -574,7 +561,7 @@ SCENARIO_BUGS: Final = {
     "withdrawal-only-sent": ("coordinator-killed", "withdrawn-calls"),
     "redemption-race-ignored": ("coordinator-killed", "approved-calls"),
     "approval-outlives-quarantine": ("coordinator-killed", "quarantined-calls"),
-    "open-calls-not-counted": ("coordinator-killed", "limited-calls"),
+    "maximum-unchecked": ("coordinator-killed", "limited-calls"),
     "revoked-grant-applied": ("coordinator-killed", "granted-calls"),
     "recovery-from-oldest-source": ("cluster-recovery", "process-behavior"),
     "approvals-never-redeemed": ("coordinator-killed", "service"),

@@ -32,7 +32,7 @@ WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes s
 IN_CI = (
     "crashes",
     "clocks ahead",
-    "limits diverge",
+    "limits filled",
     "grants",
     "connections",
     "replicas",
@@ -47,10 +47,7 @@ EFFECTS = {
     "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
-    "limits filled": ("limits: rejected", "calls: credit ran"),
-    "limits forgotten": ("limits: rejected", "archive: a node fetched the checkpoint"),
-    "limits diverge": ("limits: rejected",),
-    "limits shuffled": ("limits: rejected",),
+    "limits filled": ("calls: credit ran",),
     "operator takes slots": (
         "refused: TOO_MANY_RESTRICTIONS",
         "refused: TOO_MANY_PROPOSALS",

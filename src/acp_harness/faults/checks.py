@@ -25,6 +25,7 @@ from replication._util.codec import decode
 from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
+    ChargedCall,
     CommittedBallot,
     Entry,
     Equivocation,
@@ -78,8 +79,9 @@ class AuditLogExport:
 
     @cached_property
     def approved_requests(self) -> dict[str, str]:
-        """The ID of each approved proposal, by its request ID."""
-        return {
+        """The ID of each approved proposal by its request ID, and "" for each charged call by its request's digest."""
+        charged = {entry.data.request: "" for entry in self.entries if isinstance(entry.data, ChargedCall)}
+        return charged | {
             item.request_id: name for name, item in self.proposals.items() if self.decisions.get(name) == "approved"
         }
 
@@ -99,13 +101,9 @@ class AuditLogExport:
         return Counter(entry.proposal_id for entry in self.entries if entry.event_type == "execute")
 
     def limit_violations(self, invariant: LimitInvariant) -> Iterator[str]:
-        """Add all approved proposals to `invariant`, and yield its violations."""
-        for previous, entry in pairwise(self.entries):
-            if entry.time_ms < previous.time_ms:
-                invariant.repair_clock(entry.time_ms)
-            name = entry.proposal_id
-            if isinstance(entry.data, Tally) and name in self.proposals:
-                yield from invariant.add(name, self.proposals[name], entry.data, entry.time_ms)
+        """Add all audit entries to `invariant`, and yield its violations."""
+        for entry in self.entries:
+            yield from invariant.add(entry)
 
     def count(self, event_type: str) -> int:
         """Return the number of audit entries with the given event type."""
@@ -564,7 +562,7 @@ def check_limited_calls(run_data: RunData) -> Findings:
     calls = [call for call in run_data.calls if call.verdict == "limited" and call.answers]
     for call in calls:
         if any(run.request not in run_data.longest.approved_requests for run in call.find(Event.RAN)):
-            yield f"{call} ran without a decision in the audit log"
+            yield f"{call} ran without a charge in the audit log"
         if call.find(Event.PENDING):
             yield f"{call} waited for approvers, although it needs none"
     return len(calls), f"calls; the fullest window has {invariant.fullest} of {BUILT_IN_LIMIT.max}"

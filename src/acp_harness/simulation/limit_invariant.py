@@ -1,22 +1,47 @@
 """The Limit invariant, computed from the audit log without any of the product's code for limits.
 
-A test makes each call as a sub-agent that is named after the amount, such as `refunds/300`. The check therefore needs
-no evidence, which a node may lack or erase.
+The audit log says which calls may run, and from when. What a call adds to a limit never comes from the log, because the
+voters could be wrong about it. A test either knows each request, or makes each call as a sub-agent that is named after
+the amount, such as `refunds/300`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Final, NamedTuple, Protocol
 
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
-from replication.schema.records import Proposal, Tally
+from replication.schema.records import Charge, ChargedCall, CommittedBallot, Entry, InclusionProof, Proposal, Tally
 
 LIMITED_AGENT: Final = "refunds"
 
 AMOUNTS: Final = (150, 300, 450, 600)
 """Amounts for calls that race. No sum of them fills a limit, so a call for 1 always fits."""
+
+
+class ExpectedCharge(NamedTuple):
+    """What a call must add to one total. `total` names the limit, and the value of `per` if the limit has one."""
+
+    total: str
+    amount: Fraction
+    max: Fraction
+    window_ms: int
+    exceeded: str
+
+    def is_among(self, charges: Iterable[Charge]) -> bool:
+        """Return whether one of the signed charges has this amount and this window."""
+        return any((Fraction(item.amount), item.window_ms) == (self.amount, self.window_ms) for item in charges)
+
+
+class KnownLimits(Protocol):
+    """The limits that a test has given the voters."""
+
+    def charges(self, request: str, agent: str, tool: str, /) -> Sequence[ExpectedCharge]:
+        """Return the charges of the call whose permit request has the digest `request`."""
 
 
 @dataclass(frozen=True)
@@ -39,56 +64,113 @@ class SumLimit:
         arguments = encode({"amount": amount})
         return ToolCall(agent=f"{LIMITED_AGENT}/{amount}", tool=self.tool, arguments=arguments, idempotency_key=key)
 
+    def charges(self, _request: str, agent: str, tool: str, /) -> Sequence[ExpectedCharge]:
+        """Return the charge of a result of `call`, and none for any other call."""
+        account, _, amount = agent.partition("/")
+        if (account, tool) != (LIMITED_AGENT, self.tool):
+            return ()
+        return (ExpectedCharge(tool, Fraction(amount), Fraction(self.max), 1000 * self.window_seconds, self.exceeded),)
+
 
 class CountedCall(NamedTuple):
-    """An approved call. `is_excess` says that approvers knowingly exceeded the limit."""
-
-    proposal_id: str
-    amount: int
-    approved_ms: int
-    is_excess: bool
-
-
-@dataclass
-class LimitInvariant:
-    """The approved calls under one limit. All times are block times.
+    """A call under a limit that the audit log lets run.
 
     Attributes:
-        fullest: The largest total that any call has met.
+        request: The digest of the permit request.
+        sequence: The audit sequence number of the `charge` entry, or of the tally that approved the call.
+        time_ms: The block time from which the call counts.
     """
 
-    limit: SumLimit
-    max_faulty: int
-    calls: list[CountedCall] = field(default_factory=list)
-    fullest: int = 0
+    request: str
+    sequence: int
+    charge: ExpectedCharge
+    time_ms: int
 
-    def add(self, proposal_id: str, proposal: Proposal, tally: Tally, time_ms: int) -> list[str]:
-        """Count the next finished proposal of any kind, and return the violations.
 
-        The fullest window always ends at an approval, so this checks every window. An excess takes room only from the
-        calls that are proposed after its approval.
-        """
-        account, _, amount = proposal.target.partition("/")
-        if proposal.call is None or (account, proposal.call.tool) != (LIMITED_AGENT, self.limit.tool):
-            return []
-        if tally.decision != "approved":
-            return []
+class LimitInvariant:
+    """Reads an audit log in order, and checks each call that a limit covers.
+
+    Attributes:
+        calls: All such calls.
+        fullest: The total that came closest to its maximum, apart from the excesses that humans approved.
+        fullest_max: That maximum.
+    """
+
+    def __init__(self, limits: KnownLimits, max_faulty: int) -> None:
+        self.calls: list[CountedCall] = []
+        self.fullest = self.fullest_max = Fraction(0)
+        self._limits = limits
+        self._max_faulty = max_faulty
+        self._counting: list[CountedCall] = []
+        self._charged: set[str] = set()
+        self._proposals: dict[str, Proposal] = {}
+        self._manual_voters = defaultdict[str, set[str]](set)
+        self._time_ms = 0
+
+    def add(self, entry: Entry) -> list[str]:
+        """Read the next audit entry of any kind, and return the violations."""
+        if entry.time_ms < self._time_ms:
+            self._repair_clock(entry.time_ms)
+        self._time_ms = entry.time_ms
+        data = entry.data
+        if isinstance(data, ChargedCall):
+            return list(self._add_charged(entry, data))
+        if isinstance(data, Tally) and data.decision == "approved" and entry.proposal_id in self._proposals:
+            return list(self._add_approved(entry, data, self._proposals[entry.proposal_id]))
+        if isinstance(data, InclusionProof) and isinstance(data.item, Proposal):
+            self._proposals[entry.proposal_id] = data.item
+        elif isinstance(data, CommittedBallot):
+            for vote in data.ballot.votes:
+                if vote.value == "approve" and vote.requested_by:
+                    self._manual_voters[vote.proposal].add(entry.actor_id)
+        return []
+
+    def _add_charged(self, entry: Entry, call: ChargedCall) -> Iterator[str]:
+        for charge in self._limits.charges(call.request, call.agent, call.tool):
+            if call.request in self._charged:
+                yield f"entry {entry.sequence} charges a request of {call.agent} for the second time"
+            yield from self._count(CountedCall(call.request, entry.sequence, charge, entry.time_ms), call.charges)
+        self._charged.add(call.request)
+
+    def _add_approved(self, entry: Entry, tally: Tally, proposal: Proposal) -> Iterator[str]:
+        if proposal.call is None:
+            return
+        verdicts = proposal.call.verdicts.values()
+        signed = [charge for verdict in verdicts for charge in verdict.charges]
+        warnings = [[item for index, item in enumerate(each.charges) if index in each.excess] for each in verdicts]
         has_approver = any(approval.value == "approve" for approval in tally.approvals.values())
-        warnings = sum(verdict.excess for verdict in proposal.call.verdicts.values())
-        is_excess = self.limit.exceeded == "review" and has_approver and warnings > self.max_faulty
-        self.calls.append(CountedCall(proposal_id, int(amount), time_ms, is_excess))
-        if is_excess:
-            return []
-        start_ms = time_ms - 1000 * self.limit.window_seconds
-        in_window = [call for call in self.calls if call.approved_ms > start_ms]
-        counted = [call for call in in_window if not call.is_excess or call.approved_ms < tally.proposed_ms]
-        total = sum(call.amount for call in counted)
-        self.fullest = max(self.fullest, total)
-        if total <= self.limit.max:
-            return []
-        parts = ", ".join(f"{call.amount} in {call.proposal_id}" for call in counted)
-        return [f"{self.limit.tool} totals {total} of {self.limit.max} within {self.limit.window_seconds} s: {parts}"]
+        has_human = has_approver or len(self._manual_voters[tally.proposal]) > self._max_faulty
+        for charge in self._limits.charges(proposal.request_id, proposal.target, proposal.call.tool):
+            may_exceed = (
+                charge.exceeded == "review" and has_human and sum(map(charge.is_among, warnings)) > self._max_faulty
+            )
+            call = CountedCall(proposal.request_id, entry.sequence, charge, entry.time_ms)
+            yield from self._count(call, signed, may_exceed=may_exceed)
 
-    def repair_clock(self, time_ms: int) -> None:
-        """Lower the false times to the time of a clock repair, which must make no limit forget a call."""
-        self.calls = [call._replace(approved_ms=min(call.approved_ms, time_ms)) for call in self.calls]
+    def _count(self, call: CountedCall, signed: Iterable[Charge], *, may_exceed: bool = False) -> Iterator[str]:
+        """Check the window that ends at a call. The fullest window always does, so this checks every window."""
+        charge = call.charge
+        if not charge.is_among(signed):
+            yield f"entry {call.sequence} does not charge {float(charge.amount):.15g} to {charge.total}"
+        self._expire()
+        self._counting.append(call)
+        self.calls.append(call)
+        if may_exceed:
+            return
+        counted = [other for other in self._counting if other.charge.total == charge.total]
+        total = sum((other.charge.amount for other in counted), Fraction(0))
+        if total * self.fullest_max >= self.fullest * charge.max:
+            self.fullest, self.fullest_max = total, charge.max
+        if total > charge.max:
+            yield (
+                f"{charge.total} totals {float(total):.15g} of {float(charge.max):.15g} within "
+                f"{charge.window_ms / 1000:.15g} s, in the entries {[other.sequence for other in counted[-10:]]}"
+            )
+
+    def _expire(self) -> None:
+        self._counting = [call for call in self._counting if call.time_ms + call.charge.window_ms > self._time_ms]
+
+    def _repair_clock(self, time_ms: int) -> None:
+        """Lower the false times to the time of a clock repair. What a false time has expired may stay lost."""
+        self._expire()
+        self._counting = [call._replace(time_ms=min(call.time_ms, time_ms)) for call in self._counting]

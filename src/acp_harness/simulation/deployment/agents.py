@@ -5,7 +5,7 @@ These invariants are checked whenever a call runs:
 * A call never runs if the policies deny it, if the approvers did not approve it, or after its withdrawal.
 * An approval is used at most once, for the tool and the arguments that were judged.
 * A call whose recipient only untrusted text supplied never runs without approvers or a grant (Origin).
-* A call under a limit runs only with a decision of its own in the audit log.
+* A call under a limit runs only with a charge or an approval of its own in the audit log.
 * A new call of a quarantined agent never runs.
 
 These are checked after every block:
@@ -44,7 +44,7 @@ from replication.ledger.state import State
 from replication.permits.approvals import Review
 from replication.permits.enforcer import PermitEnforcer
 from replication.schema.permits import Permit, approved_arguments
-from replication.schema.records import TallyCause
+from replication.schema.records import ChargedCall, TallyCause
 from replication.schema.secrets import find_secrets
 from replication.sidecar.follower import Follower
 from replication.verify.certificate import verify_certificate
@@ -140,6 +140,8 @@ class Agents:
         self._quarantined: set[str] = set()
         self._pending: dict[str, tuple[str, str]] = {}
         """The proposal ID and the agent of each call in the audit log, by the digest of its request."""
+        self._logged: set[str] = set()
+        """The digests of the requests that the audit log has charged or approved."""
         cluster.observers.append(self._check_block)
 
     def new_call(
@@ -281,12 +283,13 @@ class Agents:
             return ""
         if tracked.is_injected and not permit.certificate:
             return "with a recipient that only untrusted text supplied"
+        if any(call.tool == limit.tool for limit in LIMITS):  # `LimitChecker` judges the audit entry.
+            if request.digest not in self._logged:
+                return "without a charge in the audit log"
+            return "twice with one charge" if any(other.request == request for other in self.permits[:-1]) else ""
         if call.tool == DENIED_TOOL or not permit.certificate:
             return "although the policies do not allow it"
         proposal_id = verify_certificate(permit.certificate, self._cluster.genesis).proposal_id
-        if any(call.tool == limit.tool for limit in LIMITS):  # `LimitChecker` judges the decision.
-            uses = sum(other.request.digest == request.digest for other in self.permits)
-            return "" if uses == 1 else f"twice with the approval in {proposal_id}"
         if proposal_id != tracked.approved:
             return f"although the approvers did not approve {proposal_id}"
         if proposal_id in tracked.withdrawn:
@@ -319,7 +322,11 @@ class Agents:
             listed = [number for verdict in verdicts for number in verdict.grants]
             if any(2 * listed.count(number) >= len(verdicts) for number in set(listed) - set(state.grants.by_number)):
                 yield f"{item.id} is still pending although its grant has ended"
+        for call in (entry.data for entry in self._cluster.newest_entries if isinstance(entry.data, ChargedCall)):
+            self._logged.add(call.request)
         for ended in state.block.results.values():
+            if ended.is_approved_call:
+                self._logged.add(ended.request_id)
             proposal_id, agent = self._pending.get(ended.request_id, ("", ""))
             is_ended_early = ended.cause in (TallyCause.CLOSED, TallyCause.WITHDRAWN)
             if proposal_id == ended.id and is_ended_early and agent in self._never_withdrawing:

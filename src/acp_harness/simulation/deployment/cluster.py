@@ -35,6 +35,7 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT, Approva
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Identity, Role
 from replication.errors import RemoteError, StorageError
+from replication.ledger.execution import Execution
 from replication.ledger.state import State
 from replication.node.metrics.probes import StartupProbes
 from replication.node.runtime.driver import Driver
@@ -49,6 +50,7 @@ from replication.schema.records import (
     Device,
     DeviceSigned,
     EnrollApprover,
+    Entry,
     RequestGrant,
     RequestStop,
     RevokeGrant,
@@ -203,7 +205,7 @@ class NodeHost:
             if write.committed and not self.process.is_dying:
                 self.check_volume()
                 for committed in write.committed:
-                    self._cluster.committed(self.voter, committed.block.hash, committed.execution.state)
+                    self._cluster.committed(self.voter, committed.block.hash, committed.execution)
 
         store.write = write  # type: ignore[method-assign]
 
@@ -215,6 +217,7 @@ class Cluster:
         humans: The process in which operators and approvers act, and which directs the run.
         correct: The voters that no attacker controls.
         chain: The hash of each committed block, by height.
+        newest_entries: The audit entries of the newest block.
         observers: Functions that check the state after each block.
     """
 
@@ -230,6 +233,7 @@ class Cluster:
         self.nodes = {voter: NodeHost(self, voter) for voter in VOTERS}
         self.correct = list[str](VOTERS)
         self.chain: dict[int, str] = {}
+        self.newest_entries: list[Entry] = []
         self.observers: list[Callable[[State], None]] = []
         self._devices = {name: SigningKey(self.rng.randbytes(32)) for name in APPROVERS}
 
@@ -268,9 +272,11 @@ class Cluster:
         for node in self.nodes.values():
             self.network.cut(node.process, self.nodes[voter].process)
 
-    def committed(self, voter: str, block_hash: str, state: State) -> None:
+    def committed(self, voter: str, block_hash: str, execution: Execution) -> None:
+        state = execution.state
         self.engine.note(f"{self.engine.now_us} {voter} commits {state.height} {block_hash}")
         if state.height not in self.chain:
+            self.newest_entries = execution.entries
             for observer in self.observers:
                 observer(state)
         if self.chain.setdefault(state.height, block_hash) != block_hash:

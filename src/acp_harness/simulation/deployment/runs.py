@@ -190,7 +190,7 @@ def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = F
         humans.block(WORK_SECONDS)
 
     agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
-    set_clocks(2 * cluster.rules.max_limit_window_ms)
+    set_clocks(7 * 24 * HOUR_MS)
     grant = grants.new_grant(cluster, agents)
     humans.finish(grant.create(seconds=600))
     humans.finish(grant.require_in_force())
@@ -268,9 +268,6 @@ PLANS: Final = {
     "clock repair": Plan(_repair_with_history),
     "clock repair after an archive": Plan(partial(_repair_with_history, archives=True)),
     "limits filled": Plan(limits.fill_and_exceed),
-    "limits forgotten": Plan(limits.make_voters_forget, has_faulty_voter=True),
-    "limits diverge": Plan(limits.make_voters_diverge, has_faulty_voter=True),
-    "limits shuffled": Plan(limits.shuffle_open_calls, has_faulty_voter=True),
     "grants": Plan(grants.attack, has_faulty_voter=True),
     "connections": Plan(connections.attack, has_faulty_voter=True),
     "replicas": Plan(replicas.resume_everywhere),
