@@ -169,7 +169,7 @@ class OperatorError(ReplicationError, reason="OPERATOR_ACTION_NEEDED"):
 class StorageError(ReplicationError, reason="STORAGE_FAILED"):
     """A write to disk failed, or stored data is corrupt.
 
-    A node stops signing and shuts down after this error. Check the disk and its free space.
+    A node stops signing and shuts down after this error. Check the disk and its free space, and restart the node.
     """
 
 
@@ -352,7 +352,7 @@ class UnimplementedError(RemoteError, OperatorError, reason="UNIMPLEMENTED"):
 
 
 class DataLossError(RemoteError, StorageError, reason="DATA_LOSS"):
-    """The node's audit log is corrupt, or its disk failed.
+    """The node's audit log is corrupt.
 
     Send the request to another node. Check the affected node's disk, and restore the node with `acp node restore`.
     """

@@ -248,9 +248,9 @@ def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
                 "[POLICY_INVALID]",
                 "missing.toml",
             ),
-            (ledger, damaged, ExitCode.STORAGE, "ledger.db"),
-            (ledger, damaged[: len(damaged) // 2], ExitCode.STORAGE, "ledger.db"),
-            (ledger, (other / "node-1/data/ledger.db").read_bytes(), ExitCode.STORAGE, "ledger.db"),
+            (ledger, damaged, ExitCode.CORRUPT, "ledger.db"),
+            (ledger, damaged[: len(damaged) // 2], ExitCode.CORRUPT, "ledger.db"),
+            (ledger, (other / "node-1/data/ledger.db").read_bytes(), ExitCode.CORRUPT, "ledger.db"),
         ):
             shutil.copy2(file, tmp_path / "original")
             file.write_bytes(wrong)

@@ -88,13 +88,13 @@ def test_node_on_filled_volume_exits_with_own_code_and_resumes_without_rejoin(
                     decided.append(cluster.decide(f"during-{len(decided)}", node="node-2"))
                 else:
                     signed.append(stream.ask("agent"))
-        assert cluster.wait_for_exit("node-1") == ExitCode.DISK_FULL
+        assert cluster.wait_for_exit("node-1") == ExitCode.DISK
 
         for pages in (0, 2):  # The start fails at a different file each time.
             filler.unlink()
             fill(volume, 4096 * pages)
             result = cluster.acp("node", "run", "--node-dir", str(volume))
-            assert (result.code, "[DISK_FULL]" in result.err) == (ExitCode.DISK_FULL, True), result
+            assert (result.code, "[DISK_FULL]" in result.err) == (ExitCode.DISK, True), result
 
         filler.unlink()
         assert cluster.start().status.epoch == 0

@@ -6,7 +6,7 @@ peers for its newest statements. If its disk turns out to be outdated, it signs 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from replication.crypto.keys import Signer
 from replication.ordering import limits
@@ -14,6 +14,16 @@ from replication.ordering.application import Application
 from replication.ordering.safety_rules import SafetyRules, SafetyState, position_of
 from replication.schema.epochs import Epoch
 from replication.schema.records import Commit, Prepare, Propose, Rejoin, Signed, Timeout
+
+# The reasons for not signing that only a committed rejoin ends, which needs a quorum of the other voters.
+UNREGISTERED_DISK: Final = (
+    "this node's database is not the one that the cluster has registered; waiting for its request to rejoin to be "
+    "committed"
+)
+OUTDATED_DISK: Final = (
+    "a peer has a statement signed by this node that is missing from its database, probably because a backup was "
+    "restored"
+)
 
 
 class Recovery:
@@ -87,10 +97,7 @@ class Recovery:
         """
         if not self.is_voter(epoch) or self._has_registered_disk:
             return False
-        self._safety.disable_signing(
-            "this node's database is not the one that the cluster has registered; waiting for its request to rejoin "
-            "to be committed"
-        )
+        self._safety.disable_signing(UNREGISTERED_DISK)
         return True
 
     def check_rollback(self, statement: Signed, epoch: Epoch) -> bool:
@@ -105,10 +112,7 @@ class Recovery:
         # a log that was rolled back too may not contain the voters of the statement's epoch.
         if statement.record.cluster != self._cluster or not statement.verifies(self._key.public_key):
             return False
-        self._safety.disable_signing(
-            "a peer has a statement signed by this node that is missing from its database, probably because a backup "
-            "was restored"
-        )
+        self._safety.disable_signing(OUTDATED_DISK)
         return bool(self._spare_incarnation) and self.is_voter(epoch)
 
     def sign_rejoin(self, epoch: Epoch) -> Signed[Rejoin] | None:

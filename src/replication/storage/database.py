@@ -82,6 +82,7 @@ from replication.schema.records import (
 )
 from replication.schema.status_list import EMPTY, Approver, Item, Key, StatusList, key_of
 from replication.storage.evidence import TABLES, Disclosures
+from replication.storage.volume import is_damage
 from replication.verify.checkpoint import KeptBlock, ProposalRecord, SnapshotPart
 from replication.verify.epochs import EpochProof
 
@@ -150,23 +151,22 @@ _READ_ERRORS: Final = (
     KeyError,
     IndexError,
 )
-_DISK_ERROR_CODES: Final = {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM,
-                        sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY}  # fmt: skip
 
 
 class StoreError(StorageError):
     """The node's database cannot be created, read or written.
 
     The disk has failed, the permissions are wrong, or the file system does not support a write-ahead log.
-    Check the disk, its free space and the owner of the node directory, then restart the node.
+    Check the disk, its free space and the owner of the node directory, then restart the node. Do not move or delete
+    its data.
     """
 
 
 class StoreDamagedError(StorageError, reason="DATABASE_CORRUPT"):
     """The node's database is corrupt.
 
-    Check the disk, move the database file and its `-wal` file away, and restart the node. The node then fetches the
-    audit log from the other nodes and rejoins the cluster.
+    Restore it with `acp node restore`, one node at a time, and keep the damaged files. The node signs again only after
+    a commit quorum of the other voters has readmitted it.
     """
 
 
@@ -360,6 +360,7 @@ class Store:
         self.disclosures = Disclosures(connection, self.guarded, NEEDS_EVIDENCE, lambda: self.state.grants.by_number)
         self._connection = connection
         self._failure = ""
+        self._failure_class: type[StorageError] = StoreError
         self._recent: OrderedDict[str, FinishedProposal] = OrderedDict()
         """The finished proposals that were recently looked up or decided, by digest."""
         self._unfinished: OrderedDict[str, None] = OrderedDict()
@@ -538,6 +539,7 @@ class Store:
 
         Raises:
             StoreError: The disk failed.
+            StoreDamagedError: The database is corrupt.
             InvariantError: A block does not follow the last stored block.
         """
         with self._stopping_on_error():
@@ -562,11 +564,7 @@ class Store:
         try:
             yield
         except sqlite3.Error as error:
-            self._failure = str(error)
-            raise StoreError(
-                f"{self.path} could not be written: {error}. The node is stopping. Check the disk and its "
-                "free space, then restart the node."
-            ) from error
+            raise self._stop(error, "written") from error
         except BaseException as error:
             self._failure = f"a write was interrupted: {error!s:.200}"
             raise
@@ -1111,7 +1109,7 @@ class Store:
 
     def _require_usable(self) -> None:
         if self._failure:
-            raise StoreError(f"{self.path} is no longer usable: {self._failure}. Restart the node.")
+            raise self._failure_class(f"{self.path} is no longer usable: {self._failure}. Restart the node.")
 
     def guarded(self, work: Callable[[], T]) -> T:
         """Run a database read, and convert any failure to `StoreError` or `StoreDamagedError`.
@@ -1126,17 +1124,21 @@ class Store:
         try:
             return work()
         except _READ_ERRORS as error:
-            self._failure = str(error)
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _DISK_ERROR_CODES:
-                raise StoreError(
-                    f"{self.path} cannot be used: {error}. Check the disk's free space, the file's owner, and "
-                    "whether another process has locked the file."
-                ) from error
-            raise StoreDamagedError(
-                f"{self.path} is damaged: {error!s:.300}. Check the disk, move away all files named "
-                f"{self.path.name}*, and restart the node. The node then fetches the audit log from the other "
-                "nodes and rejoins the cluster."
-            ) from error
+            raise self._stop(error, "read") from error
+
+    def _stop(self, error: Exception, operation: str) -> StorageError:
+        """Reject all further use, and return the error that tells the operator what to do."""
+        self._failure = str(error)
+        if not is_damage(error, self.path, self._connection):
+            return StoreError(
+                f"{self.path} could not be {operation}: {error}. Check the disk, the file's owner, and whether another "
+                "process has locked the file. Then restart the node. Do not move or delete its data."
+            )
+        self._failure_class = StoreDamagedError
+        return StoreDamagedError(
+            f"{self.path} is damaged: {error!s:.300}. Keep the file. If `acp status` shows that the other nodes have a "
+            "quorum, repair this node as operate/backup.md describes. Otherwise see operate/cluster-down.md."
+        )
 
 
 def decode_item(line: bytes) -> Item:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -18,7 +19,8 @@ from replication.ledger.state import FinishedProposal
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.genesis import Genesis
 from replication.schema.records import Block, Header, InclusionProof, SaltedDigest
-from replication.storage.database import INSERT_PROPOSAL, Base, Section, Store, Write, finished_row
+from replication.storage.database import INSERT_PROPOSAL, Base, Section, Store, StoreDamagedError, Write, finished_row
+from replication.storage.volume import delete_database
 from replication.verify.checkpoint import (
     ExportedBlock,
     KeptBlock,
@@ -32,6 +34,8 @@ from replication.verify.errors import require
 
 PAGE_BYTES: Final = 256 * 1024
 """The size at which a page of a state ends. Only the last page is smaller."""
+
+_log = logging.getLogger(__name__)
 
 
 def state_page(store: Store, height: int, position: int) -> tuple[list[bytes], int]:
@@ -177,6 +181,12 @@ def adopt_fetched(path: Path, genesis: Genesis) -> None:
     """
     fetched = fetched_path(path)
     if not fetched.exists():
+        return
+    try:
+        Store.open(fetched, genesis).close()
+    except StoreDamagedError as error:
+        _log.warning("discarding the damaged %s, which the node will fetch again: %s", fetched, error.__cause__)
+        delete_database(fetched)
         return
     with closing(Store.open(path, genesis)) as old, closing(Store.open(fetched, genesis)) as new:
         is_ahead = new.state.height > old.state.height

@@ -50,7 +50,7 @@ from replication.storage.verdict_index import (
     time_of,
     verdict_of,
 )
-from replication.storage.volume import file_bytes, reporting_full_disk
+from replication.storage.volume import file_bytes, is_damage, reporting_full_disk, sqlite_code
 
 CHUNK_BYTES: Final = 128 * 1024
 """The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
@@ -152,6 +152,16 @@ _SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
 _RAISE_MARK: Final = "INSERT INTO marks VALUES (?, ?) ON CONFLICT DO UPDATE SET number = max(number, excluded.number)"
 _ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
 _ADD_COUNT: Final = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET count = count + excluded.count"
+
+_RECORD_ERRORS: Final = (MalformedError, MsgspecError)
+_FORMAT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+class VerdictLogDamagedError(StorageError):
+    """The node's verdict log is damaged.
+
+    The node replaces it with an empty one, and `acp doctor` reports that. The other voters keep their own verdicts.
+    """
 
 
 class Segment(NamedTuple):
@@ -283,6 +293,9 @@ class VerdictLog:
         self._appended_bytes = 0
         self._checkpoint_bytes = MAX_CHECKPOINT_BYTES
         with guarded(path):
+            tail = path.with_name(f"{path.name}-tail")
+            if tail.exists() and path.exists() and not file_bytes(path):  # SQLite would take it for a new database.
+                raise ValueError("the file is empty")
             path.touch(0o600)
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
@@ -292,7 +305,6 @@ class VerdictLog:
             self._end: int = query(_SEALED_END).fetchone()[0]
             self._usage = Counter[str](dict(query("SELECT enforcer, sum(bytes) FROM usage GROUP BY enforcer")))
             self.unrecorded = [Segment(*row) for row in query("SELECT * FROM segments WHERE entry IS NULL ORDER BY 1")]
-            tail = path.with_name(f"{path.name}-tail")
             tail.touch(0o600)
             self._tail = tail.open("r+b", buffering=0)
             self._recover()
@@ -686,7 +698,7 @@ class VerdictLog:
     def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
         """Flush the log, and run a short query on the table of agents."""
         self.flush()
-        with guarded(self._path):
+        with guarded(self._path, is_query=True):
             return read(self.agents)
 
     def _expired(self, expired_ms: int) -> _SealedSubtree | None:
@@ -750,18 +762,30 @@ def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
     return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + REQUEST_BYTES * records.count(b"\n") + len(records)
 
 
+def damage_note(path: Path) -> Path:
+    """Return the file whose existence says that the verdict log at `path` must be replaced. It names the damage."""
+    return path.with_name(f"{path.name}.damaged")
+
+
 @contextmanager
-def guarded(path: Path) -> Iterator[None]:
-    """Convert a failure to use the verdict log at `path` into a `StorageError`."""
+def guarded(path: Path, *, is_query: bool = False) -> Iterator[None]:
+    """Convert a failure to use the verdict log at `path` into a `StorageError`. Damage gets a `damage_note`.
+
+    A client chooses a query, and must not be able to get the log replaced. An error in a query therefore counts as
+    damage only if it comes from the stored pages or records.
+    """
     try:
         with reporting_full_disk(path.parent):
             yield
-    except (sqlite3.Error, OSError, MalformedError, MsgspecError, ValueError) as error:
-        raise _unusable(path, error) from error
-
-
-def _unusable(path: Path, error: Exception) -> StorageError:
-    return StorageError(
-        f"{path} cannot be used: {error}. Check the disk. If the file is damaged, stop the node and move the file "
-        "away. The node then starts a new verdict log, and the other voters keep their own verdicts."
-    )
+    except (sqlite3.Error, OSError, *_RECORD_ERRORS, ValueError, LookupError, TypeError, struct.error) as error:
+        is_stored = isinstance(error, _RECORD_ERRORS) or sqlite_code(error) in _FORMAT_CODES
+        if (is_stored or not is_query) and is_damage(error, path):
+            # The text of another error can quote the arguments of a tool call.
+            problem = str(error) if sqlite_code(error) else "the content is malformed"
+            with guarded(path):
+                damage_note(path).write_text(problem, encoding="utf-8")
+            raise VerdictLogDamagedError(f"{path} is damaged: {problem}. The node replaces it. Try again.") from error
+        raise StorageError(
+            f"{path} cannot be used: {error}. Check the disk and the file's owner, and restart the node. Do not move "
+            "or delete its data."
+        ) from error

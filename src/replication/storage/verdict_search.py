@@ -118,7 +118,7 @@ class SegmentMatches(NamedTuple):
 
 @contextmanager
 def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
-    with guarded(path), closing(sqlite3.connect(path)) as connection:
+    with guarded(path, is_query=True), closing(sqlite3.connect(path)) as connection:
         connection.execute("BEGIN")  # Read from one snapshot while the node continues to write.
         yield connection
 

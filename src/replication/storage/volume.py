@@ -1,4 +1,4 @@
-"""The division of a node's volume, and the recognition of a full one.
+"""The division of a node's volume, and the distinction between a full volume, a failed disk and a damaged file.
 
 | Use | Size |
 |---|---|
@@ -16,7 +16,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,8 +27,16 @@ MIB: Final = 2**20
 MIN_VERDICT_LOG_BYTES: Final = 4 * MIB
 """The space that the verdict log gets on any volume, because a node must log a verdict before it signs it."""
 
+_DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", "-tail")
+
 _AMBIGUOUS_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 """The errors with which SQLite reports a failed disk, but also a lack of space in any operation other than a write."""
+
+_DISK_ERROR_CODES: Final = {
+    *_AMBIGUOUS_CODES, sqlite3.SQLITE_FULL, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY,
+    sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_NOLFS, sqlite3.SQLITE_INTERRUPT,
+}  # fmt: skip
+"""The errors that say nothing about the content of a database."""
 
 
 class DiskFullError(StorageError, reason="DISK_FULL"):
@@ -92,7 +100,13 @@ def file_bytes(path: Path) -> int:
 
 
 def _database_bytes(path: Path) -> int:
-    return sum(file_bytes(Path(f"{path}{suffix}")) for suffix in ("", "-wal", "-shm", "-tail"))
+    return sum(file_bytes(Path(f"{path}{suffix}")) for suffix in _DATABASE_SUFFIXES)
+
+
+def delete_database(path: Path) -> None:
+    """Delete all files of a database that the node can do without."""
+    for suffix in _DATABASE_SUFFIXES:
+        Path(f"{path}{suffix}").unlink(missing_ok=True)
 
 
 @contextmanager
@@ -111,8 +125,32 @@ def reporting_full_disk(directory: Path) -> Iterator[None]:
         ) from error
 
 
+def sqlite_code(error: BaseException) -> int:
+    """Return the primary result code of an SQLite error, or 0."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+def is_damage(error: Exception, path: Path, connection: sqlite3.Connection | None = None) -> bool:
+    """Return whether an error in the use of a database shows that its content is damaged, so that no restart helps.
+
+    SQLite also reports a read that failed with EIO as corruption. That report therefore counts only if the files can be
+    read, and then fail an integrity check. A database with an exclusive lock needs its `connection` for that check.
+    """
+    if sqlite_code(error) == sqlite3.SQLITE_CORRUPT:
+        try:
+            for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
+                with file.open("rb") as stream:
+                    for offset in range(0, file_bytes(file), MIB):
+                        os.pread(stream.fileno(), MIB, offset)
+            with nullcontext(connection) if connection else closing(sqlite3.connect(path)) as database:
+                return bool(database.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
+        except (OSError, sqlite3.Error) as repeated:
+            error = repeated
+    return not isinstance(error, OSError) and sqlite_code(error) not in _DISK_ERROR_CODES
+
+
 def _is_due_to_space(error: BaseException, directory: Path) -> bool:
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    code = sqlite_code(error)
     if code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
         return True
     if code in _AMBIGUOUS_CODES:

@@ -225,4 +225,43 @@ def test_backup_command_reports_whether_backup_can_replace_host(
     assert main(["node", "backup", str(tmp_path / "b"), *node_dir, *given]) == 0
     assert "To replace a lost host" in capsys.readouterr().err
     assert main(["node", "restore", str(tmp_path / "b"), "--node-dir", str(tmp_path / "new"), *given]) == 0
-    assert "trusted CAs date from 20" in capsys.readouterr().err
+    assert "tls/ date from 20" in capsys.readouterr().err
+
+
+STOLEN = "ab" * 32
+
+
+@pytest.mark.parametrize(
+    "pins",
+    [
+        f'[pinned_keys]\nstolen = "{STOLEN}"',
+        f'pinned_keys = {{ stolen = "{STOLEN}" }}',
+        f'pinned_keys.stolen = "{STOLEN}"',
+    ],
+    ids=["table", "inline", "dotted"],
+)
+@pytest.mark.parametrize("place", ["config.toml", "settings.toml", "../settings.toml"])
+def test_restore_pins_no_key_and_prints_how_to_pin_it(
+    tmp_path: Path, pins: str, place: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    provision_cluster(tmp_path / "cluster", nodes=1)
+    node_dir = tmp_path / "cluster" / "node-1"
+    own = f'id = "node-1"\nlisten = "{read_config(node_dir / "config.toml").listen}"\n'
+    settings = f'{pins}\n[policy]\nkind = "manual"\n'
+    (node_dir / "config.toml").write_text(own + (settings if place == "config.toml" else f'settings_file = "{place}"'))
+    if place != "config.toml":
+        (node_dir / place).write_text(settings)
+    assert read_config(node_dir / "config.toml").pinned_keys == {"stolen": STOLEN}
+    back_up(node_dir, tmp_path / "backup", PASSPHRASE)
+    write_private(tmp_path / "passphrase", PASSPHRASE.encode())
+
+    for option, target in ("--settings-dir", tmp_path / "settings"), ("--node-dir", tmp_path / "new"):
+        arguments = [tmp_path / "backup", option, target, "--passphrase-file", tmp_path / "passphrase"]
+        assert main(["node", "restore", *map(str, arguments)]) == ExitCode.OK
+        assert not any(STOLEN.encode() in content for content in files(target).values())
+        output = "".join(capsys.readouterr())
+        assert "tls/revoked" in output
+        [command] = [line.split() for line in output.splitlines() if "acp node pin" in line]
+
+    assert main(command[1:]) == ExitCode.OK
+    assert read_config(tmp_path / "new" / "config.toml").pinned_keys == {"stolen": STOLEN}

@@ -174,11 +174,11 @@ def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(
     with pytest.raises(BackupError):
         restore_settings(tmp_path / "data", target, lambda: PASSPHRASE)
     for _ in range(2):
-        token, recovered = restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)
+        (token, recovered), unpinned = restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)
     assert sorted(target.iterdir()) == [token, recovered]
     assert (token.read_text(), token.stat().st_mode & 0o077) == (RULES, 0)
     tables = read_settings(recovered)
-    assert (tables["policy"].http.token_file, tables["pinned_keys"]) == (str(token), {"alice": KEY})
+    assert (tables["policy"].http.token_file, "pinned_keys" in tables, unpinned) == (str(token), False, {"alice": KEY})
     recovered.write_text(POLICY)
     with pytest.raises(BackupError):
         restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)

@@ -439,7 +439,7 @@ def test_verify_with_invalid_or_missing_files_fails(acp: Run, tmp_path: Path, mo
         ("PERMISSION_DENIED", ExitCode.DENIED),
         ("UNAUTHENTICATED", ExitCode.DENIED),
         ("DEADLINE_EXCEEDED", ExitCode.UNAVAILABLE),
-        ("DATA_LOSS", ExitCode.STORAGE),
+        ("DATA_LOSS", ExitCode.CORRUPT),
         ("INTERNAL", ExitCode.INTERNAL),
     ],
 )

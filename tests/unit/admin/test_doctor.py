@@ -26,6 +26,7 @@ from replication.api.messages import (
     VoterInfo,
     VoterState,
 )
+from replication.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
@@ -341,3 +342,23 @@ def test_doctor_reports_a_refusal_even_if_another_node_denies_it(
     assert finding.severity == severity
     assert all(name in finding.message for name in party.values())
     assert "acp audit archive" in finding.advice
+
+
+@pytest.mark.parametrize(
+    ("reasons", "down", "rejoins", "is_lost"),
+    [
+        ([UNREGISTERED_DISK], [], True, False),
+        ([UNREGISTERED_DISK], ["node-4"], False, False),
+        (["waiting for 2 other voters"] * 2, ["node-3", "node-4"], False, False),
+        ([UNREGISTERED_DISK, OUTDATED_DISK], [], False, True),
+    ],
+)
+def test_doctor_promises_a_rejoin_only_if_a_quorum_can_commit_it(
+    reasons: list[str], down: list[str], rejoins: bool, is_lost: bool
+) -> None:
+    statuses = unreachable(*down)
+    for node, reason in zip(NODES, reasons, strict=False):
+        statuses[node] = replace(statuses[node], signing_disabled_reason=reason)
+    advice = " ".join(finding.advice for finding in diagnose(observations(statuses)))
+    assert ("automatically" in advice, "cluster-down.md" in advice) == (rejoins, not rejoins)
+    assert ("Waiting does not help" in advice) is is_lost

@@ -14,6 +14,7 @@ from replication.cli.common.main import ExitCode, exit_code
 from replication.client import errors as client_errors
 from replication.client.config import Endpoint
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
+from replication.storage.database import StoreDamagedError, StoreError
 
 TABLE = [
     ("CANCELLED", errors.CallCancelledError, ExitCode.UNAVAILABLE),
@@ -30,7 +31,7 @@ TABLE = [
     ("UNIMPLEMENTED", errors.UnimplementedError, ExitCode.OPERATOR),
     ("INTERNAL", errors.InternalServerError, ExitCode.INTERNAL),
     ("UNAVAILABLE", errors.UnavailableError, ExitCode.UNAVAILABLE),
-    ("DATA_LOSS", errors.DataLossError, ExitCode.STORAGE),
+    ("DATA_LOSS", errors.DataLossError, ExitCode.CORRUPT),
     ("UNAUTHENTICATED", errors.UnauthenticatedError, ExitCode.DENIED),
 ]
 
@@ -142,7 +143,9 @@ def test_translating_unavailable_error_keeps_message_and_code_sent_by_node() -> 
         (errors.ResponseError("x"), ExitCode.INTERNAL),
         (CallerError("x"), ExitCode.USAGE),
         (OperatorError("x"), ExitCode.OPERATOR),
-        (StorageError("x"), ExitCode.STORAGE),
+        (StorageError("x"), ExitCode.DISK),
+        (StoreError("x"), ExitCode.DISK),
+        (StoreDamagedError("x"), ExitCode.CORRUPT),
         (PermissionError(13, "no"), ExitCode.OPERATOR),
         (ZeroDivisionError(), ExitCode.INTERNAL),
     ],

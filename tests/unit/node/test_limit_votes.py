@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 from msgspec import Raw, structs
+from replication.node.core.limit_keeper import LimitKeeper
 from tests.support.approvers import enrolled
 from tests.support.checkpoints import archive_all, catch_up, installed
 from tests.support.ledger_builder import LedgerBuilder, real_key
@@ -20,7 +21,6 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS
-from replication.node.core.limit_keeper import LimitKeeper
 from replication.node.core.local_voter import LocalVoter
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.schema.epochs import RepairClock, UpdateRules

@@ -42,6 +42,7 @@ from replication.node.rpc.status import (
     rich_status,
 )
 from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
+from replication.storage.database import StoreDamagedError
 
 Status = grpc.StatusCode
 
@@ -58,7 +59,8 @@ Status = grpc.StatusCode
         (CallerError("no"), Status.INVALID_ARGUMENT, "BAD_REQUEST"),
         (PeerError("no"), Status.INVALID_ARGUMENT, "BAD_PEER_MESSAGE"),
         (OperatorError("no"), Status.FAILED_PRECONDITION, "OPERATOR_ACTION_NEEDED"),
-        (StorageError("disk"), Status.DATA_LOSS, "STORAGE_FAILED"),
+        (StorageError("disk"), Status.UNAVAILABLE, "STORAGE_FAILED"),
+        (StoreDamagedError("page"), Status.DATA_LOSS, "DATABASE_CORRUPT"),
         (InvariantError("two blocks"), Status.INTERNAL, "INVARIANT_VIOLATED"),
         (ReplicationError("?"), Status.INTERNAL, "INTERNAL"),
         (ValueError("secret"), Status.INTERNAL, "INTERNAL"),

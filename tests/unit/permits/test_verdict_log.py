@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -312,10 +313,46 @@ def test_permit_audit_with_reused_or_foreign_verdict_number_exposes_the_voter() 
             statuses(forged)
 
 
-def test_corrupt_verdict_log_raises_storage_error_with_recovery_advice(tmp_path: Path) -> None:
-    (tmp_path / "log").write_bytes(b"x" * 5000)
-    with pytest.raises(StorageError, match="move the file away"):
-        VerdictLog(tmp_path / "log")
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda raw: b"",
+        lambda raw: b"x" * 5000,
+        lambda raw: raw[: len(raw) // 2],
+        lambda raw: raw[:8192].ljust(len(raw), b"x"),
+        lambda raw: raw.replace(b'"allow"', b'"allo\x00"'),
+    ],
+    ids=["empty", "garbage", "truncated", "pages", "records"],
+)
+def test_damaged_verdict_log_is_marked_for_replacement(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
+    path = tmp_path / "log"
+    with closing(VerdictLog(path)) as log:
+        write(log, 50)
+    path.write_bytes(damage(path.read_bytes()))
+
+    def use() -> None:
+        VerdictLog(path).close()
+        search(path, VerdictQuery(9))
+
+    with pytest.raises(verdict_log.VerdictLogDamagedError):
+        use()
+    assert verdict_log.damage_note(path).exists()
+
+
+@pytest.mark.parametrize(
+    ("code", "is_query"),
+    [(sqlite3.SQLITE_IOERR, False), (sqlite3.SQLITE_CORRUPT, False), (sqlite3.SQLITE_ERROR, True), (0, True)],
+)
+def test_intact_verdict_log_is_kept_after_a_disk_error_or_a_bad_query(
+    tmp_path: Path, code: int, is_query: bool
+) -> None:
+    path = tmp_path / "log"
+    VerdictLog(path).close()
+    error = sqlite3.DatabaseError("injected")
+    error.sqlite_errorcode = code
+    with pytest.raises(StorageError), verdict_log.guarded(path, is_query=is_query):
+        raise error
+    assert not verdict_log.damage_note(path).exists()
 
 
 def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) -> None:

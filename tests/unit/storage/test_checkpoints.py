@@ -441,3 +441,12 @@ def test_fetched_state_keeps_what_the_voter_has_signed(
         assert store.state.height == (builder.store.base.height if is_behind else builder.height)
         assert decode(store.hard_state("signed"), SafetyState) == SafetyState(int(is_behind), "ab" * 32)
         assert store.hard_state("vote 1") == b"cast"
+
+
+def test_damaged_fetched_state_is_discarded(tmp_path: Path) -> None:
+    path = tmp_path / "ledger.db"
+    genesis = LedgerBuilder().genesis
+    Store.create(path, genesis)
+    fetched_path(path).write_bytes(b"x" * 5000)
+    adopt_fetched(path, genesis)
+    assert list(tmp_path.iterdir()) == [path]

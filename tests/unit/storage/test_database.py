@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import sqlite3
 import stat
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import islice, product, takewhile
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.support.ledger_builder import LedgerBuilder, sample_ledger
@@ -416,3 +420,51 @@ def test_restart_does_not_charge_audit_log_quota_twice(monkeypatch: pytest.Monke
         Store.attach(builder.store._connection, builder.genesis).state.charged_bytes
         == builder.store.state.charged_bytes
     )
+
+
+def _fail_with(code: int) -> None:
+    error = sqlite3.DatabaseError("injected")
+    error.sqlite_errorcode = code
+    raise error
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["IOERR_FSYNC", "IOERR_READ", "FULL", "READONLY", "BUSY", "LOCKED", "PERM", "CANTOPEN", "PROTOCOL", "CORRUPT"],
+)
+@pytest.mark.parametrize("is_write", [False, True])
+def test_store_with_intact_file_never_reports_damage(path: Path, name: str, is_write: bool) -> None:
+    """SQLite reports a read that failed with EIO as CORRUPT."""
+    builder = builder_on_disk(path)
+    builder.decide()
+    store = builder.store
+
+    def fail() -> None:
+        with store.maintenance() if is_write else nullcontext():
+            _fail_with(getattr(sqlite3, f"SQLITE_{name}"))
+
+    with pytest.raises(StoreError):
+        store.guarded(fail)
+    assert reopened(builder).state.height == builder.height
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_store_with_truncated_file_reports_damage_only_if_the_disk_reads(
+    path: Path, is_readable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    builder = builder_on_disk(path)
+    builder.decide()
+    builder.store.close()
+    os.truncate(path, path.stat().st_size // 2)
+    if not is_readable:
+        monkeypatch.setattr(os, "pread", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    with pytest.raises(StoreDamagedError if is_readable else StoreError):
+        Store.open(path, builder.genesis)
+
+
+def test_store_after_a_read_found_damage_reports_damage_to_the_next_write(path: Path) -> None:
+    store = builder_on_disk(path).store
+    with pytest.raises(StoreDamagedError):
+        store.guarded(lambda: decode(b"{", Entry))
+    with pytest.raises(StoreDamagedError):
+        store.write(Write())

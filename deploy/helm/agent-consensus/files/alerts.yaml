@@ -83,7 +83,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} has no quorum.
-          description: No node can reach a commit quorum of voters. The cluster resumes automatically when enough nodes return.
+          description: No node can reach a commit quorum of voters. The cluster resumes when enough nodes return with their own data.
           runbook: deploy/docs/operate/troubleshooting.md#restore-the-quorum
       - alert: AcpNodeNotReady
         expr: acp_has_quorum * acp_signing_enabled == 0

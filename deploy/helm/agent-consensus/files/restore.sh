@@ -29,6 +29,11 @@ passphrase=$(mktemp -p /dev/shm)
 trap 'rm -rf "$passphrase" "$restored.part"' EXIT
 cat >"$passphrase"
 rm -rf "$restored" "$restored.part"
-acp node restore "$backup" --node-dir "$restored.part" --passphrase-file "$passphrase" --json >/dev/null
+if ! output=$(acp node restore "$backup" --node-dir "$restored.part" --passphrase-file "$passphrase" 2>&1); then
+    printf '%s\n' "$output" >&2
+    exit 1
+fi
 mv "$restored.part" "$restored"
+# The pod starts the node, so only the advice about outdated files and pinned keys applies.
+printf '%s\n' "$output" | sed -nE "/^(  |The settings|The backup)/{s|$restored.part|$restored|;p;}" >&2
 echo "Restored $backup. Delete the pod to start the node."

@@ -21,7 +21,9 @@ from replication.api.renewal import describe_seconds, expiry_warning_seconds, wr
 from replication.client.config import ClientConfig, followed_files
 from replication.client.status import ClusterOverview, merge
 from replication.consensus.approval import APPROVER
+from replication.consensus.rules import max_byzantine_faults
 from replication.crypto.pki import expiry, lifetime
+from replication.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.schema.epochs import Epoch
 from replication.schema.status_list import count_trust_domains
 from replication.schema.voting_rules import ClusterRules, ruled_as
@@ -51,6 +53,8 @@ RENEWAL_ADVICE: Final = (
     "Run acp admin certs renew on its host. Without an issuer, then run acp admin enroll sign on the CA host, and acp "
     "admin enroll install on its host. No restart is needed."
 )
+
+SUCCESSOR_ADVICE: Final = "create a successor cluster with acp admin recover, as operate/cluster-down.md describes."
 
 
 class Severity(StrEnum):
@@ -348,7 +352,7 @@ def _check_quorum(overview: ClusterOverview) -> Iterator[Finding]:
                 f"the cluster has no quorum: {overview.signing} of {status.n} voters are online and signing "
                 f"(quorum: {status.commit_quorum})"
             ),
-            ("Restore the missing nodes. The cluster then resumes automatically, and no acknowledged write is lost."),
+            _quorum_advice(overview),
         )
     elif overview.signing == status.commit_quorum and status.n > status.commit_quorum:
         yield _warning(
@@ -357,8 +361,23 @@ def _check_quorum(overview: ClusterOverview) -> Iterator[Finding]:
                 f"one more failure would break the quorum: {overview.signing} of {status.n} voters are online and "
                 f"signing (quorum: {status.commit_quorum})"
             ),
-            "Restore the missing nodes.",
+            "Bring the missing nodes back. Do not move or restore the data of another node meanwhile.",
         )
+
+
+def _quorum_advice(overview: ClusterOverview) -> str:
+    """Return how to regain the quorum, without a promise that depends on what the missing nodes still have."""
+    reasons = overview.signing_disabled_reason
+    waiting = sorted(node for node, reason in reasons.items() if reason in (UNREGISTERED_DISK, OUTDATED_DISK))
+    if overview.status.n - len(waiting) < overview.status.commit_quorum:
+        return (
+            f"Waiting does not help, because too few voters are left to readmit {', '.join(waiting)}. If their intact "
+            f"data was only moved away, stop them and put it back. Otherwise {SUCCESSOR_ADVICE}"
+        )
+    return (
+        "Start the missing nodes with their own data, or repair the network. A restore from a backup does not bring a "
+        f"quorum back. If too few nodes still have their data, {SUCCESSOR_ADVICE}"
+    )
 
 
 def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[Finding]:
@@ -391,6 +410,8 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
                 (
                     "A node that lost its disk rejoins automatically, at most once a minute. A voter that "
                     "equivocated needs a new key."
+                    if overview.can_decide
+                    else "Only a quorum of the other voters can readmit a node. See the finding about the quorum."
                 ),
             )
         if abs(skew) > MAX_CLOCK_SKEW_MS:
@@ -498,18 +519,22 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
             pending.id,
             "the voter was approved but has not joined yet",
             (
-                "The voter joins automatically once its node is running and has caught up. To cancel the "
-                f"addition, run: acp admin voters remove {pending.id}"
+                "The voter joins automatically once its node has caught up, if the cluster has a quorum. To cancel "
+                f"the addition, run: acp admin voters remove {pending.id}"
             ),
         )
-    for voter in observed.membership.voters:
+    voters = observed.membership.voters
+    remedy = "give the voter a new key with acp admin voters replace."
+    if sum(voter.faulty for voter in voters) > max_byzantine_faults(len(voters)):
+        remedy = f"stop the cluster, which has more faulty voters than it tolerates, and {SUCCESSOR_ADVICE}"
+    for voter in voters:
         if voter.faulty:
             yield _critical(
                 voter.id,
                 (f"the voter signed conflicting statements (proof in audit entry {voter.equivocation_entry})"),
                 (
                     "Treat the voter's host as compromised. Check the proof with acp audit export and acp verify, "
-                    "then give the voter a new key with acp admin voters replace."
+                    f"then {remedy}"
                 ),
             )
 

@@ -14,6 +14,7 @@ from replication.admin.doctor.checks import Finding, Severity
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
 from replication.node.core.permit_evaluator import Problem
+from replication.node.verdicts.verdict_keeper import REPLACED_FILE
 from replication.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
 from replication.schema.records import VerdictCode
 
@@ -141,6 +142,10 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             message = f"{name} is {100 * usage.used // usage.limit}% full{_owner('largest user', usage)}"
             yield Finding(Severity.WARNING, node, message, advice)
     for problem in health.problems:
+        if problem.cause == Problem.LOG_REPLACED:
+            message = "the node has replaced its damaged verdict log, and has lost its earlier verdicts"
+            advice = f"Check the node's disk. Then delete data/{REPLACED_FILE} in its directory to clear this warning."
+            yield Finding(Severity.WARNING, node, message, advice)
         # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
         if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]

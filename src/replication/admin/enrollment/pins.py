@@ -7,6 +7,7 @@ import fcntl
 import json
 import os
 import re
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -91,6 +92,23 @@ def unpin(node_dir: Path, name: str) -> NodeConfig:
                 f"{access.config.id} pins no key as {name!r:.80}. Pinned names: {', '.join(sorted(keys)) or 'none'}."
             )
         return _write(access, keys)
+
+
+def without_pins(text: str, origin: Path) -> str:
+    """Return the text of a config.toml or of a settings file without its `[pinned_keys]`, and otherwise unchanged.
+
+    Raises:
+        ConfigError: The pins do not have lines of their own.
+    """
+    document = tomllib.loads(text.removeprefix("\ufeff"))
+    if not (keys := document.pop("pinned_keys", None)):
+        return text
+    pin_line = re.compile("|".join([r"^\W*pinned_keys\W*\]", *keys.values()]))
+    edited = "".join(line for line in text.splitlines(keepends=True) if not pin_line.search(line))
+    with contextlib.suppress(ValueError):
+        if tomllib.loads(edited.removeprefix("\ufeff")) == document:
+            return edited
+    raise ConfigError(f'Cannot separate the pins from {origin}. Write each as NAME = "DIGEST" below [pinned_keys].')
 
 
 @contextlib.contextmanager

@@ -15,6 +15,9 @@ If the node is running, the blocks are fetched through its local socket, so that
 signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new
 incarnation, and signs again only after its rejoin is committed.
 
+**A restore pins no key**, because the operator may have unpinned a stolen key since the backup. The backup's settings
+lack the pins, which it lists separately.
+
 Backup storage is not trusted. Every block must have a commit certificate and is executed again. All other files,
 including the genesis file, are accepted only if the passphrase authenticates them or the node directory already has
 them.
@@ -41,6 +44,7 @@ import grpc
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
+from replication.admin.enrollment.pins import without_pins
 from replication.admin.hosts.health import local_channel
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE
@@ -86,6 +90,9 @@ TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
 
+_PINS: Final = "pins.json"
+"""The name under which a backup lists the keys that were pinned. No restore writes it."""
+
 
 class _Log(NamedTuple):
     """The audit log in a backup: its last height, the height of its checkpoint, and its lines."""
@@ -124,6 +131,7 @@ class RestoredNodeDirectory:
         includes_keys: Whether keys and configuration were also restored from the backup.
         address: The address at which the other nodes expect this node.
         problems: The problems that must be fixed before the node can start.
+        unpinned: The digests of the keys that the backup lists as pinned and that are not pinned now, by name.
     """
 
     genesis: Genesis
@@ -133,6 +141,7 @@ class RestoredNodeDirectory:
     includes_keys: bool
     address: str
     problems: tuple[str, ...]
+    unpinned: dict[str, str]
 
 
 def back_up(
@@ -203,12 +212,14 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
         header, genesis = _parse_header(file, line)
         missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
         files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
+        pins = json.loads(files.pop(_PINS, "{}"))
         address = _restore(file, stream, genesis, header, node_dir, files)
     config = read_config(node_dir.config)
     created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
     problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
+    unpinned = {name: digest for name, digest in pins.items() if digest not in config.pinned_keys.values()}
     return RestoredNodeDirectory(
-        genesis, config.id, header.height, created, bool(files), address or config.listen, problems
+        genesis, config.id, header.height, created, bool(files), address or config.listen, problems, unpinned
     )
 
 
@@ -232,8 +243,11 @@ def replayed(file: Path, genesis: Genesis, database: Path) -> contextlib.closing
     return contextlib.closing(Store.open(database, genesis))
 
 
-def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> list[Path]:
-    """Write a backup's settings file and policy files to a directory, and return their paths. No key is written.
+def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> tuple[list[Path], dict[str, str]]:
+    """Write a backup's settings file and policy files to a directory. No key is written or pinned.
+
+    Returns:
+        The paths of the files, and the digests of the keys that were pinned, by name.
 
     Raises:
         KeyFileError: The passphrase is wrong, or the encrypted files were modified.
@@ -261,7 +275,7 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
             else:
                 write_file(path, content, BackupError)
                 path.chmod(path.stat().st_mode & 0o644)
-    return sorted(contents)
+    return sorted(contents), json.loads(files.get(_PINS, "{}"))
 
 
 @contextlib.contextmanager
@@ -422,7 +436,10 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
     # Use the certificate and key that were loaded together. During a renewal, the two files may not match.
     texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
+    settings = {(root / name).resolve() for name in (node_dir.config.name, config.settings_file) if name}
+    texts |= {path: without_pins(text, path) for path, text in texts.items() if path.resolve() in settings}
     files = {str(path.relative_to(node_dir.path)): texts[path] for path in sorted(texts)}
+    files[_PINS] = json.dumps(dict(config.pinned_keys))
     return files | {_SETTINGS_COPY + name: text for name, text in _settings_copy(node_dir, config).items()}
 
 
@@ -435,7 +452,7 @@ def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str
     if config.policy.file is not None:
         source = SourceFiles.read(node_dir.path / config.policy.file)
         files |= {f"{COPY_DIRECTORY}/{source.name_of(file)}": _read_text(file) for file in source.contents}
-    return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy))}
+    return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy, pinned_keys={}))}
 
 
 def _read_text(file: Path) -> str:

@@ -146,9 +146,9 @@ class LocalCluster:
     def __exit__(self, *details: object) -> None:
         self.stop()
 
-    def start(self) -> list[Path]:
-        """Start every node that is not already running, and return the directories of the started nodes."""
-        started = [node_dir for node_dir in self.node_dirs if running_pid(node_dir) is None]
+    def start(self, only: Sequence[Path] | None = None) -> list[Path]:
+        """Start every node that is not already running, or `only` some, and return the directories of those started."""
+        started = [node_dir for node_dir in (self.node_dirs if only is None else only) if running_pid(node_dir) is None]
         for node_dir in started:
             if is_gate(node_dir):
                 self.children[node_dir] = spawn_sidecar(node_dir, self.sidecar_options, is_attached=self.is_attached)

@@ -60,10 +60,10 @@ class ExitCode(IntEnum):
     """
     OPERATOR = 8
     """An operator must fix a file, key, TLS certificate, port or configuration setting."""
-    STORAGE = 9
-    """A node's database is corrupt, or a disk operation failed."""
-    DISK_FULL = 10
-    """A node's volume is full. Its data is intact, and the node resumes if you start it when there is room."""
+    CORRUPT = 9
+    """A node's `ledger.db` is corrupt, and must be restored."""
+    DISK = 10
+    """A disk operation failed, or a volume is full. Restart a node when its disk works, and leave its data in place."""
     STATUS_UNKNOWN = 75
     """`acp run` stopped the program, or did not start it, because no valid status list was available.
 
@@ -602,7 +602,7 @@ def exit_code(error: Exception) -> ExitCode:
     from replication import errors as remote
     from replication._util.listener import ListenError
     from replication.errors import VerificationError
-    from replication.storage.volume import DiskFullError
+    from replication.storage.database import StoreDamagedError
 
     if _is_usage_error(error):
         return ExitCode.USAGE
@@ -618,8 +618,9 @@ def exit_code(error: Exception) -> ExitCode:
         remote.CallCancelledError: ExitCode.UNAVAILABLE,
         remote.ResourceExhaustedError: ExitCode.UNAVAILABLE,
         ListenError: ExitCode.UNAVAILABLE,
-        DiskFullError: ExitCode.DISK_FULL,
-        StorageError: ExitCode.STORAGE,
+        remote.DataLossError: ExitCode.CORRUPT,
+        StoreDamagedError: ExitCode.CORRUPT,
+        StorageError: ExitCode.DISK,
         CallerError: ExitCode.USAGE,
         OperatorError: ExitCode.OPERATOR,
         OSError: ExitCode.OPERATOR,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Coroutine, Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -31,6 +31,7 @@ from replication.admin.local.node_policy import (
 )
 from replication.admin.local.rules_file import read_rules
 from replication.api.messages import ClusterStatus
+from replication.cli.common.main import ExitCode
 from replication.cli.common.options import (
     ApproversOption,
     PolicyOption,
@@ -51,6 +52,10 @@ from replication.verify.genesis_file import load_genesis
 
 WATCH_SECONDS = 0.5
 """The interval in seconds at which `acp up` checks whether a node has exited."""
+
+RESTART_SECONDS = 3.0
+RESTARTED_CODES = (ExitCode.DISK, ExitCode.OPERATOR)
+"""The exit codes after which a process is restarted. A disk that stays unusable fails the checks of its directory."""
 
 _COMMANDS_TO_TRY = (
     "  acp permits                           # lists the decisions on your agents' tool calls",
@@ -266,13 +271,21 @@ def keep_running(cluster: LocalCluster, runner: StoppableRunner, *services: Coro
 
 
 async def _watch(cluster: LocalCluster) -> None:
-    """Return when the last node has exited. Processes that exit are reported but not restarted."""
-    reported: set[Path] = set()
-    while not all(map(is_gate, cluster.pids())):
-        for node_dir, code in cluster.ended().items():
-            if node_dir not in reported:
-                reported.add(node_dir)
-                note(*_describe_exit(node_dir, code))
+    """Return when the last node has exited for good. Only a process that a disk or a file has stopped is restarted."""
+    reported: set[tuple[Path, int]] = set()
+    restarted_at = time.monotonic()
+    while True:
+        ended = cluster.ended()
+        for node_dir, code in sorted(ended.items() - reported):
+            note(*_describe_exit(node_dir, code))
+        reported |= ended.items()
+        restartable = [node_dir for node_dir, code in ended.items() if code in RESTARTED_CODES]
+        if all(map(is_gate, (*cluster.pids(), *restartable))):
+            return
+        if time.monotonic() > restarted_at + RESTART_SECONDS:
+            restarted_at = time.monotonic()
+            with suppress(OperatorError, OSError):  # The disk may still be unwritable.
+                cluster.start(restartable)
         await asyncio.sleep(WATCH_SECONDS)
 
 
@@ -280,7 +293,9 @@ def _describe_exit(node_dir: Path, code: int) -> Iterator[str]:
     name = "The sidecar" if is_gate(node_dir) else node_dir.name
     ending = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
     yield f"{name} {ending}. See {node_dir / 'node.log'}."
-    if is_gate(node_dir):
+    if code in RESTARTED_CODES:
+        yield f"It is restarted every {RESTART_SECONDS:g} s until it runs."
+    elif is_gate(node_dir):
         yield "To restart it, press Ctrl-C and run this command again."
     else:
         yield "To restart it, run this in another terminal:"

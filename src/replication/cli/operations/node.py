@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -183,6 +183,8 @@ def restore(
     A backup does not contain the messages that the node signed after the backup was created. To avoid signing
     conflicting messages, the restored node runs as an observer until the other voters readmit it.
 
+    No pinned key is restored. The command prints how to pin the keys again.
+
     To replace the voter with a new key instead, recover its settings with --settings-dir, and pass them to `acp join`.
 
     Examples:
@@ -201,10 +203,13 @@ def restore(
     restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
     cluster = restored.genesis.cluster
     name = restored.voter_id
-    age_warning = (
-        f"The configuration, TLS certificate and trusted CAs date from {restored.created:%Y-%m-%d %H:%M} UTC. If "
-        "the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew' before "
-        "you start the node."
+    age_warnings = (
+        f"The settings, the policy and tls/ date from {restored.created:%Y-%m-%d %H:%M} UTC. Before starting the node:",
+        f"  - Copy the revoked certificates (tls/revoked) from another voter to {NodeDirectory(node_dir).revoked}. "
+        "Otherwise this node accepts the TLS certificates that were revoked since then.",
+        "  - If the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew'. Otherwise "
+        "this node trusts the old CA.",
+        "  - Repeat any later change to the policy and its approvers. Otherwise this node allows what it allowed then.",
     )
     return CommandResult(
         {
@@ -215,10 +220,12 @@ def restore(
             "includes_keys": restored.includes_keys,
             "address": restored.address,
             "problems": restored.problems,
+            "unpinned": restored.unpinned,
         },
         messages=(
             (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {restored.height}."),
-            *([age_warning] if restored.includes_keys else []),
+            *(age_warnings if restored.includes_keys else ()),
+            *_pin_commands(restored.unpinned, shell_quote(node_dir)),
             (
                 f"The other nodes expect this node at {restored.address}. If this host has a different address, "
                 f"update 'listen' in config.toml and propose the change: acp admin voters replace {name} "
@@ -229,26 +236,36 @@ def restore(
                 f"Make sure that no other node is running as {name}, then run: acp node run --node-dir "
                 f"{shell_quote(node_dir)}"
             ),
+            "The node signs nothing until a commit quorum of the other voters has readmitted it.",
         ),
     )
 
 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
-    files = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
+    files, unpinned = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
     settings_file = directory / backups.SETTINGS_FILE
     token_file = directory / backups.TOKEN_FILE
     token_hint = f"Make {token_file} readable by the node's user, and replace the token if the host was compromised."
     return CommandResult(
-        {"settings_file": settings_file, "files": files},
+        {"settings_file": settings_file, "files": files, "unpinned": unpinned},
         messages=(
             f"Restored {', '.join(str(path.relative_to(directory)) for path in files)} to {directory}.",
             *([token_hint] if token_file in files else []),
             (
-                "Review the policy, the pinned keys and the addresses, which date from the backup. Then pass this "
+                "Review the policy, its approvers and the addresses, which date from the backup. Then pass this "
                 f"option to acp join or to acp admin enroll install: --settings {shell_quote(settings_file)}"
             ),
+            "Then copy the revoked certificates (tls/revoked) from another voter to the new node directory.",
+            *_pin_commands(unpinned, "DIR"),
         ),
     )
+
+
+def _pin_commands(keys: Mapping[str, str], node_dir: str) -> Iterator[str]:
+    if keys:
+        yield "The backup's pinned keys were not restored. Pin each key again only if you still trust it:"
+    for name, digest in keys.items():
+        yield f"  acp node pin {shell_quote(name)} {digest} --node-dir {node_dir}"
 
 
 def _passphrase(file: Path | None, *, new: bool) -> str:

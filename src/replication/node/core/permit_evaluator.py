@@ -59,6 +59,8 @@ class Problem(StrEnum):
     """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
     VERDICTS_DROPPED = "verdicts_dropped"
     """The full verdict log dropped a verdict before its retention period ended."""
+    LOG_REPLACED = "log_replaced"
+    """The node has replaced its damaged verdict log with an empty one."""
     RECORDING_FAILED = "recording_failed"
     """A tool call was not recorded, because the disk failed or was too slow. The verdict is not affected."""
 

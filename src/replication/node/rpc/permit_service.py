@@ -818,7 +818,7 @@ class PermitService:
         fullest = {item.quota: item for item in sorted(usage, key=lambda item: item.used / item.limit)}
         return api_messages.PermitHealth(
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
-            problems=self.problems.recent(),
+            problems=(*self.problems.recent(), *self.log.damage()),
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:

@@ -35,7 +35,7 @@ from replication.errors import (
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
 from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
-from replication.storage.database import ArchivedError
+from replication.storage.database import ArchivedError, StoreDamagedError
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
 """The maximum length of an error message. The message appears twice in the HTTP/2 trailers, which are limited to 8 KiB.
@@ -248,7 +248,8 @@ _STATUS_BY_CLASS: Final[tuple[tuple[type[ReplicationError], grpc.StatusCode], ..
     (CallerError, grpc.StatusCode.INVALID_ARGUMENT),
     (PeerError, grpc.StatusCode.INVALID_ARGUMENT),
     (OperatorError, grpc.StatusCode.FAILED_PRECONDITION),
-    (StorageError, grpc.StatusCode.DATA_LOSS),
+    (StoreDamagedError, grpc.StatusCode.DATA_LOSS),
+    (StorageError, grpc.StatusCode.UNAVAILABLE),
     (InvariantError, grpc.StatusCode.INTERNAL),
 )
 

@@ -38,13 +38,23 @@ from replication.storage.database import Store
 from replication.storage.proofs import root_proof
 from replication.storage.seen_agents import SeenAgents, SeenRow
 from replication.storage.verdict_index import details_of, line_of, time_of
-from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, database_limit
-from replication.storage.volume import MIB, Volume
+from replication.storage.verdict_log import (
+    REJECTED_ENTRY,
+    Segment,
+    VerdictLog,
+    VerdictLogDamagedError,
+    damage_note,
+    database_limit,
+)
+from replication.storage.volume import MIB, Volume, delete_database
 from replication.verify.permits import LogExcerpt
 
 T = TypeVar("T")
 
 LOG_FILE: Final = "verdicts.db"
+
+REPLACED_FILE: Final = "verdicts.replaced"
+"""The file that records the last replacement of a damaged log."""
 
 CHECK_SECONDS: Final = 1.0
 """The interval at which the age of the open segment and the free space are checked."""
@@ -80,6 +90,22 @@ class VerdictKeeper:
         self._verdict_logged = asyncio.Event()
         self._searching = asyncio.Lock()
         self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._replaced = checked.node_dir.data / REPLACED_FILE
+        if (note := damage_note(self._path)).exists():
+            _log.error(
+                "replacing the damaged %s (%.200s): this voter's earlier verdicts are lost; check the disk",
+                self._path,
+                note.read_text(encoding="utf-8", errors="replace"),
+            )
+            delete_database(self._path)
+            note.replace(self._replaced)
+
+    def damage(self) -> tuple[messages.PermitProblem, ...]:
+        """Return a problem for `acp doctor` while a replacement leaves a gap in the retention period."""
+        with suppress(FileNotFoundError):
+            if host_time_ms() - 1000 * self._replaced.stat().st_mtime < self._settings.retention_days * DAY_MS:
+                return (messages.PermitProblem(Problem.LOG_REPLACED, 1, "", ""),)
+        return ()
 
     @cached_property
     def _file(self) -> VerdictLog:
@@ -142,6 +168,7 @@ class VerdictKeeper:
         """Commit the Merkle root of each segment to the audit log, and delete old verdicts, until canceled.
 
         Raises:
+            VerdictLogDamagedError: The log is damaged. The next `VerdictKeeper` replaces it.
             StorageError: The verdict log cannot be read or written.
         """
         if not self._path.exists():
@@ -176,6 +203,8 @@ class VerdictKeeper:
     async def _seal_and_trim(self) -> None:
         repairs = 0
         for tick in itertools.count():
+            if damage_note(self._path).exists():  # A query has found the damage.
+                raise VerdictLogDamagedError(f"{self._path} is damaged")
             self._require_usable()
             state = self._driver.core.application.state
             if len(state.repairs) > repairs:
