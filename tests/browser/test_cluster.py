@@ -139,5 +139,6 @@ def test_pages_with_crashed_voters_show_the_faults(
     divided.cluster.kill("node-2", "node-4")
     expect(page.locator("#voters")).to_contain_text("Unconfirmed")
     expect(page.locator("#summary")).to_contain_text("No quorum")
+    expect(page.locator("#summary")).to_contain_text("Unavailable")
     expect(activity.locator("#calls > details").first).to_contain_text("Reported only by node-1")
     check_page(page)

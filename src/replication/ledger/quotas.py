@@ -120,9 +120,11 @@ def slot_payer(proposal: Proposal) -> Payer:
 def uses_lock(proposal: Proposal) -> bool:
     """Return whether a proposal takes and respects a lock on its target, if the voting rules lock targets.
 
-    A stop cannot be closed, so its lock would keep the requester from proposing to terminate the agent.
+    A stop cannot be closed, so its lock would keep the requester from proposing to terminate the agent. An agent
+    could block a change from the reserve, such as a checkpoint, by provoking a hold on itself under that target's name.
     """
-    return bool(proposal.target) and proposal.call is None and proposal.grant is None and not proposal.is_stop
+    is_exempt = proposal.is_stop or (proposal.reserve and proposal.action == GOVERNANCE)
+    return bool(proposal.target) and proposal.call is None and proposal.grant is None and not is_exempt
 
 
 def lock_key(proposal: Proposal) -> tuple[str, str, str]:

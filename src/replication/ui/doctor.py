@@ -1,4 +1,4 @@
-"""The examination of a running cluster, which `acp doctor` and the console's Cluster page share.
+"""The examination of a running cluster, which `acp doctor`, `acp status` and the console's Cluster page share.
 
 It needs only a viewer's TLS certificate, and changes nothing. `replication.admin.doctor` judges what it collects.
 """
@@ -17,6 +17,7 @@ from replication._util.addresses import split_address
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import (
+    Availability,
     CertificateState,
     Finding,
     Observations,
@@ -48,15 +49,17 @@ from replication.errors import RemoteError, ReplicationError, ResponseError, Usa
 from replication.gate.cache import age_seconds, require_fresh
 from replication.gate.sources import NodeSource, StatusListSource
 from replication.gate.sync import Progress, StatusListSync
+from replication.node.rpc.status import RpcReason
 from replication.permits.transport import verdict_seconds
 from replication.schema.epochs import Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import probe_request
 from replication.schema.records import AuditEventType
-from replication.ui.text.policies import problems_by_nodes
+from replication.ui.text.policies import ERRORS, problems_by_nodes
 
 SURVEY_SECONDS = 3.0
 PROBE_TIMEOUT_SECONDS = 1.0
+PROBE_ATTEMPTS = 5
 
 RECENT_ENTRIES = 1_000
 """The number of recent audit entries to search for coordinator changes."""
@@ -78,15 +81,22 @@ async def examine_cluster(
     findings += _check_policies(observed.statuses, note)
     if config.genesis is None:
         note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
-        findings += diagnose_reported_ages(observed.statuses)
-    online = _online_endpoints(config, observed)
+        findings += _with_impact(list(diagnose_reported_ages(observed.statuses)), len(observed.statuses))
+    online = online_endpoints(config, observed.statuses)
     return findings + await check_node_lists(config, online, seconds), online
 
 
-def _online_endpoints(config: ClientConfig, observed: Observations) -> tuple[Endpoint, ...]:
-    addresses = {voter.id: voter.address for status in observed.statuses.values() for voter in status.voters}
+def _with_impact(unusable: list[Finding], sources: int) -> list[Finding]:
+    """Add the impact to the findings about unusable status lists. A gate needs only one node with a usable list."""
+    impact = Availability.UNAVAILABLE if len(unusable) == sources else Availability.HEALTHY
+    return [replace(finding, impact=impact) for finding in unusable]
+
+
+def online_endpoints(config: ClientConfig, statuses: Mapping[str, ClusterStatus]) -> tuple[Endpoint, ...]:
+    """Return the endpoints of the nodes that have reported their status."""
+    addresses = {voter.id: voter.address for status in statuses.values() for voter in status.voters}
     addresses |= {endpoint.voter_id: endpoint.address for endpoint in config.endpoints}
-    return tuple(Endpoint(addresses[node], node) for node in observed.statuses if node in addresses)
+    return tuple(Endpoint(addresses[node], node) for node in statuses if node in addresses)
 
 
 def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[Finding]:
@@ -94,7 +104,8 @@ def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[F
     running = {node: status.policy for node, status in statuses.items() if status.policy is not None}
     findings = []
     for problem, nodes in problems_by_nodes(running).items():
-        findings.append(Finding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice))
+        impact = Availability.DEGRADED if problem.label == ERRORS else Availability.HEALTHY
+        findings.append(Finding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice, impact))
     if running:
         cluster = merge(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
@@ -117,17 +128,21 @@ async def _check_permits(config: ClientConfig, observed: Observations, seconds: 
         voters = epoch.voters
         seconds = min(seconds, verdict_seconds(epoch.rules))
 
-    async def probe(voter: Voter | VoterInfo) -> ProbeResult:
+    async def probe(voter: Voter | VoterInfo, attempts: int = PROBE_ATTEMPTS) -> ProbeResult:
         now_ms = host_time_ms()
         request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
         try:
             response = await client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
         except ReplicationError as error:
+            # A node accepts one probe a second from a caller. Agents do not notice that limit, so wait for a turn.
+            if isinstance(error, RemoteError) and error.reason == RpcReason.TOO_MANY_CALLS and attempts > 1:
+                await asyncio.sleep(1)
+                return await probe(voter, attempts - 1)
             return ProbeResult(str(error))
         return replace(check_probe(request, response, voter.public_key), refusals=response.refusals)
 
     online = [voter for voter in voters if voter.id in observed.statuses]
-    config = replace(config, endpoints=_online_endpoints(config, observed))  # With --node-dir, it has only one node.
+    config = replace(config, endpoints=online_endpoints(config, observed.statuses))  # --node-dir gives one node.
     async with AsyncClient(config, rounds=1, timeout_seconds=seconds) as client:
         results = await asyncio.gather(*map(probe, online))
     probes = {voter.id: result for voter, result in zip(online, results, strict=True)}
@@ -157,7 +172,8 @@ async def check_node_lists(
         return None
 
     async with AsyncClient(replace(config, endpoints=nodes), rounds=1) as client:
-        return list(filter(None, await asyncio.gather(*(check(node.voter_id) for node in nodes))))
+        findings = await asyncio.gather(*(check(node.voter_id) for node in nodes))
+    return _with_impact(list(filter(None, findings)), len(nodes))
 
 
 async def pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, float]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -80,6 +81,18 @@ def acp(fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pyte
     return run
 
 
+@pytest.fixture
+def no_findings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the doctor's tests, which the fake nodes fail because they have no status list."""
+    monkeypatch.setattr("replication.cli.local.status.examine_cluster", AsyncMock(return_value=([], ())))
+
+
+def test_status_of_nodes_without_a_status_list_is_unavailable(acp: Run) -> None:
+    result = acp("status", "--json")
+    assert (result.code, result.json["availability"]) == (ExitCode.UNAVAILABLE, "UNAVAILABLE")
+
+
+@pytest.mark.usefixtures("no_findings")
 def test_status_json_contains_cluster_and_voter_fields(acp: Run, fake: FakeCluster) -> None:
     result = acp("status", "--json")
     assert result.code == 0
@@ -132,6 +145,7 @@ def test_status_with_node_option_reports_that_node(acp: Run) -> None:
     assert acp("status", "--node", "node-9").code == ExitCode.USAGE
 
 
+@pytest.mark.usefixtures("no_findings")
 def test_status_text_shows_health_and_coordinator(acp: Run) -> None:
     result = acp("status")
     assert "coordinator node-1" in result.out

@@ -20,10 +20,12 @@ from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
+from replication.consensus.approval import ApprovalRules
 from replication.ledger import charges, quotas
 from replication.ledger.validate import check_proposal, check_record
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import NewView, Proposal, VerdictRoot
+from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -35,7 +37,7 @@ Flood = Callable[[LedgerBuilder], object]
 Draft = Callable[[LedgerBuilder, str], Proposal]
 
 
-def ledger(**rules: int) -> LedgerBuilder:
+def ledger(**rules: Any) -> LedgerBuilder:
     return LedgerBuilder(rules=replace(OPEN_ENDED, **rules), executors=["x1", "x2"])
 
 
@@ -64,7 +66,7 @@ def change(client: str, **fields: Any) -> Draft:
 
 
 def checkpoint(builder: LedgerBuilder, voter: str) -> Proposal:
-    return builder.proposal("governance", "", by=voter, evidence=prepare(builder.store), reserve=True)
+    return builder.proposal("governance", "checkpoint", by=voter, evidence=prepare(builder.store), reserve=True)
 
 
 def call(enforcer: str, agent: str = "") -> Draft:
@@ -191,6 +193,13 @@ def test_automatic_holds_in_a_cluster_with_few_slots_leave_the_operator_a_slot()
     for flooder in "client certificate", "automatic holds":
         proposals(flooder, take_slots, builder)
     assert_cluster_is_governable(builder, "automatic holds")
+
+
+def test_automatic_hold_on_an_agent_named_checkpoint_locks_no_checkpoint() -> None:
+    builder = ledger(approval=ApprovalRules(lock_targets=True))
+    assert builder.block(builder.batch(hold("", target="checkpoint", reserve=True)(builder, "m2"))).entries
+    decide(builder, checkpoint)
+    verify_export(builder.export(), builder.genesis)
 
 
 def test_floods_of_all_other_parties_together_leave_the_operator_room() -> None:

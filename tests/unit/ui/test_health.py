@@ -7,7 +7,20 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.api.messages import ClusterStatus, Counters, PolicyInfo, VoterState
+from replication.admin.doctor.checks import Availability, Finding, Severity
+from replication.admin.doctor.doctor_outcomes import diagnose_refusals
+from replication.admin.doctor.doctor_permits import ProbeResult, diagnose_permits
+from replication.api.messages import (
+    ClusterStatus,
+    Counters,
+    PermitHealth,
+    PermitProblem,
+    PolicyInfo,
+    QuotaUsage,
+    Refusal,
+    VoterState,
+)
+from replication.schema.permits import VerdictCode
 from replication.ui.console.health import Condition, assess
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
@@ -63,3 +76,42 @@ def test_health_with_one_node_vouching_for_crashed_voter_shows_it_unreachable() 
 def test_health_with_too_few_responses_is_not_confirmed() -> None:
     assert not assess(VOTERS, statuses("node-1")).is_confirmed
     assert not assess(VOTERS, {}).can_decide
+
+
+def problem(cause: str) -> ProbeResult:
+    return ProbeResult("", PermitHealth(problems=(PermitProblem(cause, 1),)))
+
+
+def refusal(operation: str, agent: str = "") -> ProbeResult:
+    return ProbeResult("", refusals=(Refusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", agent, agent),))
+
+
+@pytest.mark.parametrize(
+    ("probe", "by_number_of_voters"),
+    [
+        (ProbeResult(""), "Healthy Healthy Healthy"),
+        (ProbeResult("", PermitHealth((QuotaUsage("verdict_log", 9, 10),))), "Healthy Healthy Healthy"),
+        (problem("verdicts_dropped"), "Healthy Healthy Healthy"),
+        (ProbeResult("the clocks differ"), "Degraded UNAVAILABLE UNAVAILABLE"),
+        (ProbeResult("", answer="KeyError", code=VerdictCode.POLICY_FAILED), "Degraded Impaired Impaired"),
+        (problem(VerdictCode.CLOCK_SKEW), "Degraded Impaired Impaired"),
+        (problem(VerdictCode.POLICY_OVERLOADED), "Degraded Impaired Impaired"),
+        (refusal("reviews"), "Healthy Healthy Impaired"),
+        (refusal("reviews", "agent-7"), "Healthy Healthy Impaired"),
+        (refusal("automatic holds"), "Healthy Healthy Degraded"),
+    ],
+)
+def test_availability_with_a_problem_at_one_two_and_three_voters_is_what_agents_experience(
+    probe: ProbeResult, by_number_of_voters: str
+) -> None:
+    for count, expected in enumerate(by_number_of_voters.split(), 1):
+        probes = dict.fromkeys(VOTERS, ProbeResult("")) | dict.fromkeys(VOTERS[:count], probe)
+        refusals = {node: result.refusals for node, result in probes.items()}
+        findings = [*diagnose_permits(probes, 3), *diagnose_refusals(refusals, 3)]
+        assert assess(VOTERS, statuses()).availability(findings) == expected
+
+
+def test_availability_counts_stopped_and_failing_voters_together() -> None:
+    health = assess(VOTERS, statuses(*VOTERS[:3], down="node-4"))
+    failing = Finding(Severity.WARNING, "node-1", "", "", Availability.DEGRADED)
+    assert (health.availability([]), health.availability([failing])) == ("Degraded", "Impaired")

@@ -66,6 +66,19 @@ class Severity(StrEnum):
     """The cluster still works, but the problem could become critical."""
 
 
+class Availability(StrEnum):
+    """What agents experience, from best to worst. The values are the words that `acp status` prints."""
+
+    HEALTHY = "Healthy"
+    """Every voter serves tool calls."""
+    DEGRADED = "Degraded"
+    """Tool calls work, but a voter does not serve all of them, or the doctor finds a critical problem."""
+    IMPAIRED = "Impaired"
+    """Some tool calls fail, or have failed in the last five minutes."""
+    UNAVAILABLE = "UNAVAILABLE"
+    """No tool call gets a permit."""
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """A problem that `acp doctor` detected, with advice on how to fix it.
@@ -75,12 +88,19 @@ class Finding:
         subject: The affected node, executor or file, or "cluster".
         message: A description of the problem, without a final period.
         advice: The recommended fix, in complete sentences.
+        impact: The best availability with this problem. `DEGRADED` means that the nodes in `subject` fail tool calls.
     """
 
     severity: Severity
     subject: str
     message: str
     advice: str
+    impact: Availability = Availability.HEALTHY
+
+    @property
+    def is_serious(self) -> bool:
+        """Whether the cluster is not healthy with this problem."""
+        return self.severity is Severity.CRITICAL or self.impact is not Availability.HEALTHY
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +260,8 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
         evidence = status.missing_evidence
         if votes.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{pluralize(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
-            yield _critical(node, f"the node's votes are not reaching the audit log: {waiting}", advice)
+            message = f"the node's votes are not reaching the audit log: {waiting}"
+            yield _critical(node, message, advice, Availability.DEGRADED)
         if evidence.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{pluralize(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
             yield _critical(node, f"the node cannot vote because evidence is missing: {waiting}", advice)

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.api.messages import ClusterStatus, Refusal
 from replication.errors import ReplicationError
 from replication.gate.cache import StatusListUnusableError, ahead_error
@@ -57,6 +57,10 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) ->
             ", ".join(by_node),
             f"{operation}{party} are refused: {'; '.join(causes.values())}",
             " ".join(_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in causes),
+            # A call goes to another voter if the first one refuses it.
+            Availability.IMPAIRED
+            if len(refusing) >= quorum and operation == Operation.REVIEWS
+            else Availability.HEALTHY,
         )
 
 

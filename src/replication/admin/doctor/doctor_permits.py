@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.codec import MalformedError, decode
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
 from replication.node.core.permit_evaluator import Problem
@@ -123,14 +123,17 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
             "cluster",
             f"no permit can be issued: {passed} voters passed the permit probe (quorum: {quorum})",
             "Fix the problems that are reported for each node.",
+            Availability.UNAVAILABLE,
         )
     for node, probe in probes.items():
         if probe.failure:
-            _, advice = _PROBLEMS.get(probe.code or "", ("", "Read the node's log, and run acp status."))
-            yield Finding(Severity.WARNING, node, f"the permit probe failed: {probe.failure.rstrip('.')}", advice)
+            _, advice = _PROBLEMS.get(probe.code or "", ("", "Read the node's log."))
+            message = f"the permit probe failed: {probe.failure.rstrip('.')}"
+            yield Finding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
         elif probe.code is VerdictCode.POLICY_FAILED:
             advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
-            yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {probe.answer}", advice)
+            message = f"the policy failed on the probe: {probe.answer}"
+            yield Finding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
 
@@ -150,7 +153,8 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
         if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
-            yield Finding(Severity.WARNING, node, message, advice)
+            impact = Availability.HEALTHY if problem.cause in set(Problem) else Availability.DEGRADED
+            yield Finding(Severity.WARNING, node, message, advice, impact)
 
 
 def _owner(label: str, item: QuotaUsage | PermitProblem) -> str:

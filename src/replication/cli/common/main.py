@@ -44,14 +44,16 @@ class ExitCode(IntEnum):
     CONFLICT = 4
     """The current state of the cluster does not allow the request.
 
-    For `acp gate`, a hold blocks the agent. For `acp doctor`, at least one problem was found.
+    For `acp gate`, a hold blocks the agent. For `acp doctor`, at least one problem was found. For `acp status`, some
+    tool calls fail.
     """
     DENIED = 5
     """The node rejected the client's TLS certificate, or the certificate's role does not permit the request."""
     UNAVAILABLE = 6
     """No node is reachable, the nodes are overloaded, the request timed out, or a server cannot listen on its address.
 
-    For `acp gate`, the agent is blocked because the status list is missing, stale or invalid.
+    For `acp gate`, the agent is blocked because the status list is missing, stale or invalid. For `acp status`, no
+    tool call gets a permit.
     """
     VERIFICATION = 7
     """A signature or proof is invalid. For `acp policy test`, a test fails.

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import stat
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -13,6 +14,7 @@ import typer
 
 from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import (
+    Availability,
     Finding,
     Severity,
 )
@@ -30,7 +32,7 @@ from replication.gate.cache import StatusListCache
 from replication.gate.sources import DirectorySource, StatusListSource, WebSource
 from replication.sandbox.bubblewrap import explain_failure
 from replication.schema.genesis import Genesis
-from replication.ui.doctor import check_node_lists, examine_cluster, pass_gate
+from replication.ui.doctor import Note, check_node_lists, examine_cluster, pass_gate
 
 MIN_FREE_BYTES = 1 << 30
 """The free disk space in bytes below which a warning is reported.
@@ -70,8 +72,7 @@ def doctor(
     """
     config = options.client_config()
     sources: list[StatusListSource] = [WebSource(url) for url in status_list_url or ()]
-    if options.directory is not None and (options.directory / "gate").is_dir():
-        sources.append(DirectorySource(StatusListCache(options.directory / "gate")))
+    sources += local_status_list(options.directory)
     if options.directory is not None and is_enforcer(config):  # This role may not read the cluster's state.
         note("Permits and this host's clock are not tested here. If calls fail, run acp doctor on a voter's host too.")
         online = config.endpoints
@@ -82,7 +83,7 @@ def doctor(
         findings += check_stopped_policies(options.directory or options.node_dir, [node.voter_id for node in online])
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
-        *asyncio.run(_check_status_lists(config.genesis, sources)),
+        *asyncio.run(check_status_lists(config.genesis, sources, note)),
         *_check_local_files(options.directory or options.node_dir),
     ]
     # Most hosts of a cluster never run an agent, so a host without a sandbox has no problem.
@@ -96,18 +97,24 @@ def doctor(
     return CommandResult(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
 
 
-async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:
-    return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, source) for source in sources))))
+def local_status_list(directory: Path | None) -> list[StatusListSource]:
+    """Return the status list that the gates in a directory read, if the directory has one."""
+    return [DirectorySource(StatusListCache(directory / "gate"))] if directory and (directory / "gate").is_dir() else []
 
 
-async def _check_status_list(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
+async def check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource], note: Note) -> list[Finding]:
+    """Return the findings about published status lists."""
+    return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, item, note) for item in sources))))
+
+
+async def _check_status_list(genesis: Genesis | None, source: StatusListSource, note: Note) -> Finding | None:
     """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
     if genesis is None:
         raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
     try:
         age, limit = await pass_gate(genesis, source)
     except ReplicationError as error:
-        return unusable_status_list(source.name, error, PUBLISHER_ADVICE)
+        return replace(unusable_status_list(source.name, error, PUBLISHER_ADVICE), impact=Availability.IMPAIRED)
     message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
     if age > limit / 2:
         return Finding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)

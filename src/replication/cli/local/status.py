@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -12,16 +13,19 @@ from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
+from replication.admin.doctor.checks import Availability, Finding
 from replication.admin.local.local_cluster import running_pid
-from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
+from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, reject_options
 from replication.cli.common.output import CommandResult, note, table
-from replication.client import Client, ClusterOverview, merge
+from replication.cli.local.doctor import check_status_lists, local_status_list
+from replication.client import Client, ClientConfig, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.ui.console.health import ClusterHealth, VoterHealth, assess
+from replication.ui.doctor import examine_cluster, online_endpoints
 from replication.ui.text.labels import label
-from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
+from replication.ui.text.policies import ERRORS, describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import ago, describe_shadow_mode
 from replication.verify import EpochChain
 
@@ -36,6 +40,11 @@ NODE_LOCAL_FIELDS = {
 SURVEY_SECONDS = 2.0
 """The time in seconds to wait for a node's own status before using the status that another node reports for it."""
 
+MAX_PROBLEMS = 8
+"""The number of the doctor's findings that the text shows."""
+
+EXIT_CODES = {Availability.IMPAIRED: ExitCode.CONFLICT, Availability.UNAVAILABLE: ExitCode.UNAVAILABLE}
+
 
 def status(
     options: ConnectionOptions,
@@ -45,7 +54,10 @@ def status(
 ) -> CommandResult:
     """Show the health of the cluster and of each node.
 
-    The cluster is Healthy if it can rely on every voter, Degraded if it can still decide, and otherwise UNAVAILABLE.
+    The command runs the tests of acp doctor on the nodes, and starts with what agents experience. The cluster is
+    Healthy if every voter serves tool calls, and Degraded if calls work despite a fault. It is Impaired (exit code 4)
+    if some calls fail or have failed in the last five minutes, and UNAVAILABLE (exit code 6) if all calls fail.
+
     For each voter, the command shows the kind and the digest of its active policy, and the edits that are not active.
     It also shows the process ID of each node that runs in the given directory.
 
@@ -79,10 +91,14 @@ def status(
         pin = ""
         with suppress(ReplicationError):  # The client may lack the genesis file.
             pin = _proven_pin(client, statuses.keys)
+        # A voter's last endpoint is examined, and a configured endpoint takes precedence over the voter's own address.
+        config = replace(client.config, endpoints=client.endpoints[::-1])
+    findings = asyncio.run(_examine(config, statuses, options))
     pids = {voter: running_pid(socket.parents[1]) for voter, socket in client.config.sockets.items()}
     in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)
     health = assess([voter.id for voter in overview.voters], statuses, faulty)
+    availability = health.availability(findings)
     versions = {name: node_status.version for name, node_status in statuses.items()}
     policies = {name: node_status.policy for name, node_status in statuses.items()}
     rows = [
@@ -101,6 +117,8 @@ def status(
     voters = table("", ("voter", "address", ">pid", "version", "policy", ">height", "head", "state"), rows)
     document = _document(overview, versions, policies, pids, summary)
     document |= {
+        "availability": availability,
+        "problems": findings,
         "shadow_agents": in_shadow,
         "epoch_pin": pin,
         "executors": executors,
@@ -108,11 +126,32 @@ def status(
     }
     return CommandResult(
         document,
-        *_format_overview(overview, health, summary, in_shadow),
+        *_format_overview(availability, overview, health, summary, in_shadow),
         voters,
+        *_format_findings(findings),
         *_format_policy_problems(policies),
         *_format_executors(executors),
+        code=EXIT_CODES.get(availability, ExitCode.OK),
     )
+
+
+async def _examine(
+    config: ClientConfig, statuses: Mapping[str, ClusterStatus], options: ConnectionOptions
+) -> list[Finding]:
+    """Return the doctor's serious findings, worst first. The nodes that did not respond are not waited for again."""
+    online = replace(config, endpoints=online_endpoints(config, statuses), discover_voters=False)
+    findings, _ = await examine_cluster(online, options.timeout, lambda _: None)
+    if config.genesis is not None:
+        findings += await check_status_lists(config.genesis, local_status_list(options.directory), lambda _: None)
+    serious = (finding for finding in findings if finding.is_serious)
+    return sorted(serious, key=lambda finding: -list(Availability).index(finding.impact))
+
+
+def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+    for finding in findings[:MAX_PROBLEMS]:
+        yield f"Problem ({finding.subject}): {finding.message.rstrip('.')}. {finding.advice}"
+    if len(findings) > MAX_PROBLEMS:
+        yield f"Run acp doctor to see {len(findings) - MAX_PROBLEMS} more."
 
 
 def _proven_pin(client: Client, nodes: Callable[[], Iterable[str]]) -> str:
@@ -182,12 +221,15 @@ def _document(
 
 
 def _format_overview(
-    overview: ClusterOverview, health: ClusterHealth, summary: Summary | None, in_shadow: list[str]
+    availability: Availability,
+    overview: ClusterOverview,
+    health: ClusterHealth,
+    summary: Summary | None,
+    in_shadow: list[str],
 ) -> Iterator[str]:
     state = overview.status
     reachable = sum(voter.reachable for voter in overview.voters)
-    condition = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
-    yield f"{condition}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    yield f"{availability}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
     if in_shadow:
         yield f"SHADOW MODE: {describe_shadow_mode(in_shadow)}"
     yield (
@@ -221,7 +263,8 @@ def _describe_policy(policy: PolicyInfo | None) -> str | list[str]:
 def _format_policy_problems(policies: Mapping[str, PolicyInfo | None]) -> Iterator[str]:
     reported = {node: policy for node, policy in policies.items() if policy is not None}
     for problem, nodes in problems_by_nodes(reported).items():
-        yield f"Policy of {', '.join(nodes)}: {problem.message}. {problem.advice}"
+        if problem.label != ERRORS:  # The doctor's findings have the errors.
+            yield f"Policy of {', '.join(nodes)}: {problem.message}. {problem.advice}"
 
 
 def _node_state(overview: ClusterOverview, voter: VoterState, assessed: VoterHealth) -> str:

@@ -40,11 +40,15 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The result of one examination. `omitted` is the number of findings that the page does not show."""
+    """The result of one examination.
+
+    The page shows `findings`, and not the `omitted` others. `serious` has all findings that affect the availability.
+    """
 
     findings: list[Finding]
     omitted: int
     time_ms: int
+    serious: Collection[Finding] = ()
 
 
 class Checkup:
@@ -75,7 +79,8 @@ class Checkup:
             _log.exception("cannot examine the cluster")
             findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
         shown = for_viewers(findings, self._cache.voters, self._cache.health.down)
-        self._report = Report(shown, len(findings) - len(shown), host_time_ms())
+        serious = [finding for finding in findings if finding.is_serious]
+        self._report = Report(shown, len(findings) - len(shown), host_time_ms(), serious)
         self._ended = time.monotonic()
 
     def _config(self) -> ClientConfig:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from replication.admin.doctor.checks import Availability, Finding
 from replication.api.messages import ClusterStatus, PolicyInfo, VoterState
 from replication.consensus.rules import commit_quorum, max_byzantine_faults
 
@@ -114,6 +115,18 @@ class ClusterHealth:
     def down(self) -> list[str]:
         """The voters that neither this client nor the other nodes can reach."""
         return [voter.id for voter in self.voters if voter.condition is Condition.UNREACHABLE]
+
+    def availability(self, findings: Collection[Finding]) -> Availability:
+        """Return what agents experience, given all findings of the doctor."""
+        impacts = {finding.impact for finding in findings}
+        degraded = (finding.subject.split(", ") for finding in findings if finding.impact is Availability.DEGRADED)
+        failing = set(self.down).union(*degraded)
+        if not self.can_decide or Availability.UNAVAILABLE in impacts:
+            return Availability.UNAVAILABLE
+        if Availability.IMPAIRED in impacts or sum(voter.id not in failing for voter in self.voters) < self.quorum:
+            return Availability.IMPAIRED
+        is_healthy = self.healthy == len(self.voters) and not any(finding.is_serious for finding in findings)
+        return Availability.HEALTHY if is_healthy else Availability.DEGRADED
 
 
 def assess(voters: Sequence[str], statuses: Mapping[str, ClusterStatus], faulty: Collection[str] = ()) -> ClusterHealth:

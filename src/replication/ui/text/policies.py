@@ -19,6 +19,9 @@ RESTART_WARNING: Final = (
     "fail to load."
 )
 
+ERRORS: Final = "errors"
+"""The label of the only problem of a policy that makes tool calls fail."""
+
 
 class PolicyProblem(NamedTuple):
     """A problem that a node reports about its policy.
@@ -61,7 +64,7 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
             f"{_clip(policy.last_error)}"
         )
         advice = "Correct the policy, check it with acp policy test, and run acp policy reload."
-        problems.append(PolicyProblem("errors", message, advice))
+        problems.append(PolicyProblem(ERRORS, message, advice))
     if policy.restart_keys:
         message = f"the edit of {_clip(', '.join(policy.restart_keys))} in the configuration is not active"
         problems.append(PolicyProblem("restart needed", message, "Restart the node."))
