@@ -324,7 +324,7 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(
         cluster.start()
 
 
-def test_voter_stops_signing_verdicts_after_prolonged_loss_of_quorum(cluster: Cluster) -> None:
+def test_voter_whose_roots_wait_for_a_quorum_keeps_signing_and_expires_verdicts(cluster: Cluster) -> None:
     def verdict_or_error() -> str:
         with as_enforcer(cluster) as channel:
             try:
@@ -339,9 +339,8 @@ def test_voter_stops_signing_verdicts_after_prolonged_loss_of_quorum(cluster: Cl
     with closing(sqlite3.connect(cluster.node_dir("node-1") / "data" / "verdicts.db")) as file, file:
         file.execute("UPDATE segments SET began_ms = began_ms - 31 * 86400000, ended_ms = ended_ms - 31 * 86400000")
     cluster.start_node("node-1")
-    until(lambda: "its verdicts for 10 minutes" in verdict_or_error(), "node-1 stops signing verdicts")
+    until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts")
     cluster.start()
-    until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts again")
     with cluster.client() as client:
         until(
             lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").verdicts,
