@@ -108,8 +108,8 @@ node:
   # Default: requests of 100m CPU and 256Mi memory, and a limit of 1Gi memory. Seven eighths of the memory limit
   # become the node's `memory_mib`.
   resources: {}
-  # The size of the volume for the keys, the audit log and the verdict log. Default: 10Gi.
-  # Enlarge it before you raise the voting rule `audit_log_mib`.
+  # The size of the volume for the keys, the audit log, its archives and the verdict log. Default: 10Gi.
+  # Enlarge it before you raise the voting rule `audit_log_mib` or the setting `archive_mib`.
   storage: ""
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
   # maxUnavailable: 1
@@ -124,7 +124,7 @@ backup:
   # keep: 7
   # The Secret whose key `passphrase` encrypts the voter's keys. Default: backups contain only the audit log.
   passphraseSecret: ""
-  # The volume needs room for `keep` + 1 complete copies of the audit log. Default: 10Gi.
+  # The volume needs room for `keep` + 1 complete copies of the audit log, and for the archives. Default: 10Gi.
   storage: ""
   # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}

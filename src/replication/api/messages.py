@@ -466,12 +466,6 @@ class AuditHead(Struct, frozen=True):
     audit_head: Digest
 
 
-class PreparedCheckpoint(Struct, frozen=True):
-    """A checkpoint that a node has computed, as the evidence of a governance proposal."""
-
-    evidence: dict[str, Any]
-
-
 class EpochPage(Struct, frozen=True):
     """One page of proofs of consecutive epoch changes, each an `EpochProof` in canonical JSON."""
 
@@ -608,6 +602,33 @@ class PermitProblem(Struct, frozen=True):
     account: str = ""
 
 
+MAX_LISTED_ARCHIVES: Final = 256
+
+
+class ArchiveGap(Struct, frozen=True):
+    """The heights of the first and the last of some consecutive blocks of which a node has never had an archive."""
+
+    first: Number
+    last: Number
+
+
+class ArchiveHealth(Struct, frozen=True):
+    """The state of a node's archive directory."""
+
+    directory: str
+    problem: str = ""
+    """Why the node cannot write an archive, and the fix. Empty if there is no problem."""
+    used_bytes: Number = 0
+    room_bytes: Number = 0
+    days_left: Number | None = None
+    """The days until the directory is full at the current rate, or None if that is unknown or never happens."""
+    files: Annotated[tuple[str, ...], Meta(max_length=MAX_LISTED_ARCHIVES)] = ()
+    """The names of the newest archives."""
+    gaps: Annotated[tuple[ArchiveGap, ...], Meta(max_length=MAX_LISTED_ARCHIVES)] = ()
+    expired: Number = 0
+    """The number of archives with blocks that are older than `evidence_retention_days`."""
+
+
 class PermitHealth(Struct, frozen=True):
     """The state of a node's permit service."""
 
@@ -615,6 +636,7 @@ class PermitHealth(Struct, frozen=True):
     """The fullest instance of each quota."""
     problems: tuple[PermitProblem, ...] = ()
     """The problems of about the last five minutes."""
+    archives: ArchiveHealth | None = None
 
 
 class Refusal(Struct, frozen=True):
@@ -1128,12 +1150,6 @@ class VerifyChainRequest(Request[ChainVerification], frozen=True):
 
 class ExportChainRequest(Request[ExportChunk], frozen=True):
     """A request to stream the whole audit log as the lines of an export file."""
-
-
-class PrepareCheckpointRequest(Request[PreparedCheckpoint], frozen=True):
-    """A request to compute the checkpoint at a height, by which the caller confirms that it has a verified archive."""
-
-    height: Number
 
 
 MAX_APPROVAL_WAIT_MS: Final = 20_000

@@ -37,7 +37,6 @@ from replication.api.messages import (
     ListSeenAgentsRequest,
     ListVerdictsRequest,
     ListVotersRequest,
-    PrepareCheckpointRequest,
     ProbePermitRequest,
     ProposeGrantRequest,
     ProposeRequest,
@@ -112,7 +111,6 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     GetStatusListFileRequest: READERS | ENFORCERS,  # Every agent host has a copy of the status list.
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
-    PrepareCheckpointRequest: OPERATORS,
     RequestApprovalRequest: ENFORCERS,
     WithdrawApprovalRequest: ENFORCERS,
     GetAgentPolicyRequest: ENFORCERS,
@@ -129,7 +127,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
 }
 
 _RESTRICTED: Final[frozenset[type[Any]]] = frozenset(
-    {CastVoteRequest, CloseProposalRequest, PrepareCheckpointRequest, ReloadPolicyRequest, RevokeGrantRequest}
+    {CastVoteRequest, CloseProposalRequest, ReloadPolicyRequest, RevokeGrantRequest}
 )
 """The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 

@@ -941,21 +941,6 @@ class AsyncClient:
             for line in chunk.lines:
                 yield line
 
-    async def prepare_checkpoint(self, height: int, **options: Unpack[CallOptions]) -> dict[str, Any]:
-        """Make a node compute a checkpoint, and allow its voter to approve the deletion of the blocks up to it.
-
-        First save and verify that node's `export_chain`, as `acp audit archive` does. The call needs the same
-        permission as `vote`.
-
-        Args:
-            height: The height of the last block to delete.
-            **options: The call options `timeout_seconds` and `node`. The node replays its audit log meanwhile.
-
-        Returns:
-            The evidence of the governance proposal.
-        """
-        return (await self._call(messages.PrepareCheckpointRequest(height), **options)).evidence
-
     # ---------------------------------------------------------------------------------------------------------- nodes
 
     async def voters(self, **options: Unpack[CallOptions]) -> messages.Membership:

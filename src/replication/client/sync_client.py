@@ -167,7 +167,6 @@ class Client:
     limits = _blocking(AsyncClient.limits)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
-    prepare_checkpoint = _blocking(AsyncClient.prepare_checkpoint)
     export_chain = _iterating(AsyncClient.export_chain)
     voters = _blocking(AsyncClient.voters)
     call_once = _blocking(AsyncClient.call_once)

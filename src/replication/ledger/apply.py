@@ -1,7 +1,7 @@
 """Applies audit entries to the replicated state.
 
-`apply_entry` is the only way that a block changes the state. Block execution, replay at startup and the scrubber all
-use it. Section numbers (§) refer to `PROTOCOL.md`.
+`apply_entry` is the only way that a block changes the state, apart from `schedule`. Block execution, replay at startup
+and the scrubber all use it. Section numbers (§) refer to `PROTOCOL.md`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
 from replication.ledger import charges, devices, quotas, totals
 from replication.ledger.calls import quota_keys
-from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
+from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, poll_for, subjects_of
 from replication.ledger.grant_table import NO_GRANTS, ApprovedGrant, GrantTable
+from replication.ledger.schedule import schedule_checkpoint
 from replication.ledger.state import (
     PER_VOTER_FIELDS,
     FinishedProposal,
@@ -137,6 +138,7 @@ def replay_block(state: State, header: Header, entries: Sequence[Entry]) -> Stat
     root = merkle_root([bytes.fromhex(entry.hash) for entry in entries]).hex()
     if (header.size, header.head, header.entries) != (draft.size, draft.head, root):
         raise ValueError(f"the audit entries of block {header.height} do not match the block header")
+    schedule_checkpoint(draft)
     return draft
 
 
@@ -263,7 +265,7 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
         number=state.proposals,
         entry=entry.sequence,
         proposed_ms=entry.time_ms,
-        poll=epoch.poll(proposal.action, proposal.target, proposal.proposer, rules),
+        poll=poll_for(proposal, epoch, rules),
         epoch=batch.epoch,
         batch=batch.root,
         subjects=frozenset(subjects_of(proposal)),
@@ -431,7 +433,7 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
     for digest, item in state.open.items():
         _lock_target(state, item)
         proposal = item.proposal
-        poll = new.poll(proposal.action, proposal.target, proposal.proposer, state.rules_of(item.epoch))
+        poll = poll_for(proposal, new, state.rules_of(item.epoch))
         recounted = replace(item, poll=poll, votes={})
         state.open[digest] = recounted
         recounted.count_approvals(item.approvals)

@@ -6,6 +6,7 @@ from typing import Final, cast
 
 from replication._util.codec import MalformedError, decode
 from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.rules import Poll
 from replication.ledger import devices, quotas
 from replication.ledger.state import State
 from replication.schema.epochs import (
@@ -14,6 +15,7 @@ from replication.schema.epochs import (
     Approvable,
     ChangeError,
     Checkpoint,
+    Epoch,
     Remove,
     RepairClock,
     Replace,
@@ -26,6 +28,7 @@ from replication.schema.records import (
     Proposal,
     RemoveApprover,
 )
+from replication.schema.voting_rules import ClusterRules
 
 MAX_OPEN_CHANGES: Final = 4
 """The maximum number of open governance proposals per voter. Other proposals have a separate limit (§17.3)."""
@@ -47,6 +50,13 @@ def change_bytes(proposal: Proposal) -> bytes:
 def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveApprover:
     # mypy rejects unions here.
     return decode(change_bytes(proposal), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type,no-any-return]
+
+
+def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None) -> Poll:
+    """Return an empty vote counter for a proposal. See `Epoch.poll`."""
+    if proposal.checkpoint is not None:
+        return epoch.for_checkpoints.poll(proposal.action, proposal.target, proposal.proposer)
+    return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
 
 
 def subjects_of(proposal: Proposal) -> set[str]:
@@ -112,4 +122,7 @@ def shrinking_error(state: State, proposal: Proposal) -> str | None:
     keeps_reserve = 2 * usage.get(reserve, 0) <= quotas.nominal_size(size_mib, state.epoch.n, quotas.Part.RESERVE)
     if keeps_reserve and sum(usage.values()) <= size_mib * 2**20:
         return None
-    return f"the audit log and its reserves do not fit into audit_log_mib = {size_mib}. Run `acp audit archive` first"
+    return (
+        f"the audit log and its reserves do not fit into audit_log_mib = {size_mib}. Lower the rule in steps, because "
+        "the nodes archive when a share is a third full"
+    )

@@ -37,7 +37,8 @@ class Reason(StrEnum):
     AUDIT_LOG_QUOTA_EXCEEDED = "AUDIT_LOG_QUOTA_EXCEEDED"
     """The client, agent, voter, executor or approver has used its quota of audit log space.
 
-    Free the space with `acp audit archive`, or raise `audit_log_mib` in the voting rules. A voter's operator can still
+    The nodes free space by themselves, at most once in `checkpoint_interval_ms`. If the error persists, run
+    `acp doctor` to check their archive directories, or raise `audit_log_mib`. A voter's operator can still
     propose holds and governance changes on the node's host, with `--node-dir`.
     """
     CALL_TOO_OLD = "CALL_TOO_OLD"

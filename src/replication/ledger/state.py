@@ -397,6 +397,12 @@ class State:
     """The height of the block that started the current epoch."""
     checkpoint_approval: Annotated[int, FieldKind.VALUE] = 0
     """The height of the block that approved the latest checkpoint, or 0. The next checkpoint must include it."""
+    checkpoint_ms: Annotated[int, FieldKind.VALUE] = 0
+    """The time of that block."""
+    checkpoint_due: Annotated[int, FieldKind.VALUE] = 0
+    """The height of the checkpoint that is due, or 0. See `schedule`."""
+    checkpoint_deadline_ms: Annotated[int | None, FieldKind.VALUE] = None
+    """The block time from which the next checkpoint is due, if only `checkpoint_interval_ms` still delays it."""
     recorded_view: Annotated[int, FieldKind.VALUE] = 0
     """The highest view of the current epoch whose coordinator is recorded in the audit log."""
     repairs: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ()
@@ -543,12 +549,13 @@ class State:
     def next_deadline_ms(self) -> int | None:
         """The block time after which a block is required even without commands, or None.
 
-        The value is the earliest proposal deadline, or 0 if an epoch change has settled an open proposal or is a
-        clock repair.
+        The value is the earliest deadline of a proposal or a checkpoint, or 0 if an epoch change has settled an open
+        proposal or is a clock repair.
         """
         if self.awaits_repair or (self.begins_epoch and any(item.poll.settled() for item in self.open.values())):
             return 0
-        return self.deadlines[0][0] if self.deadlines else None
+        proposal_ms = self.deadlines[0][0] if self.deadlines else None
+        return min(filter(None, (proposal_ms, self.checkpoint_deadline_ms)), default=None)
 
     def finished(self, digest: str) -> FinishedProposal | None:
         """Return the decided or expired proposal with the given digest, or None."""

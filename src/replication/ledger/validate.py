@@ -122,8 +122,8 @@ def _check_room(state: State, payer: Payer, size: int) -> CheckResult:
     if size <= quotas.room(state, payer):
         return TAKES_EFFECT
     message = (
-        f"the audit log has no room in {quotas.describe(payer)}. Run `acp audit archive`, or raise audit_log_mib in "
-        "the voting rules. Holds and governance changes still work with --node-dir"
+        f"the audit log has no room in {quotas.describe(payer)}. Retry after the next checkpoint, and run `acp "
+        "doctor` if none comes. Holds and governance changes still work with --node-dir"
     )
     return _defer(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message)
 

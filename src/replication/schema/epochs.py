@@ -11,6 +11,7 @@ A change is the evidence of a `governance` proposal, and takes effect when a com
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from functools import cached_property
 from typing import Final
 
@@ -197,6 +198,15 @@ class Epoch:
         It covers no epoch number, so it stays the same when a voter rejoins after losing its disk.
         """
         return digest_of((self.voters, self.rules, self.executors, self.pending_voters, self.revision))
+
+    @cached_property
+    def for_checkpoints(self) -> Epoch:
+        """This epoch with the weights and the rules under which any commit quorum approves a checkpoint.
+
+        Otherwise a heavy voter, or a group that the voting rules require, could keep the audit log full.
+        """
+        rules = ClusterRules(quorum_fraction=Fraction(1, 2), supermajority_threshold=Fraction(2, 3))
+        return replace(self, rules=rules, voters=tuple(replace(voter, weight=1) for voter in self.voters))
 
     def get(self, voter_id: str) -> Voter | None:
         """Return the voter with this name, or None."""

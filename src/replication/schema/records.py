@@ -52,7 +52,7 @@ from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, leaf_hash, root_from_path
-from replication.schema.epochs import MAX_VOTERS
+from replication.schema.epochs import MAX_VOTERS, Checkpoint, read_checkpoint
 from replication.schema.grants import Grant, Grantable, GrantNumbers, GrantScope
 from replication.schema.restrictions import Restriction
 
@@ -551,6 +551,11 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         if self.call is None or self.call.claim is None:
             return None
         return self.call.claim.within(self.requested_by)
+
+    @cached
+    def checkpoint(self) -> Checkpoint | None:
+        """The checkpoint that the proposal contains, or None. Nodes decide a checkpoint without humans or policies."""
+        return read_checkpoint(evidence_text(self.evidence) or b"") if self.action == GOVERNANCE else None
 
     @property
     def is_stop(self) -> bool:

@@ -89,10 +89,15 @@ class ClusterRules:
     groups of a voter's reserve has as many slots again, and tool calls have their own. `acp` sets this key to 2,000
     when it creates a cluster.
     """
-    audit_log_mib: int = 6144
+    audit_log_mib: int = 4096
     """The total size of each node's audit log in MiB, which is divided into a share and a reserve for each voter.
 
-    `acp audit archive` frees space. A cluster of n voters needs at least 2 * n * n MiB.
+    The nodes free space by archiving. A cluster of n voters needs at least 2 * n * n MiB.
+    """
+    checkpoint_interval_ms: int = 3_600_000
+    """The shortest time between two checkpoints, in milliseconds (one second to one week).
+
+    The nodes archive old blocks and approve a checkpoint when a voter's share or reserve is a third full.
     """
     approval: ApprovalRules = DEFAULT_APPROVAL_RULES
     """Additional approval requirements: groups, mandatory reasons and per-action overrides."""
@@ -155,6 +160,7 @@ class ClusterRules:
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
+        _require_range("checkpoint_interval_ms", self.checkpoint_interval_ms, 1000, MAX_LIFETIME_MS)
         _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
         _require_range("protocol_version", self.protocol_version, OLDEST_PROTOCOL_VERSION, 65_535)

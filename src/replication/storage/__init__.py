@@ -1,7 +1,8 @@
 """Everything that a node keeps on disk, and the proofs and files that it builds from that data.
 
 * `database`: the node's SQLite database, with the blocks, the audit log and the voter's hard state.
-* `archives`: the compressed files that keep the blocks which a checkpoint has replaced.
+* `archives`: the compressed files that keep the blocks which a checkpoint has replaced. `archive_directory`
+  writes them.
 * `evidence`: the database tables for evidence, which can be erased.
 * `retention`: schedules the erasure of expired evidence and the fetching of missing evidence.
 * `scrubber`: verifies the whole database in the background.

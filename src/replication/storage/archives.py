@@ -49,9 +49,14 @@ def list_archives(directory: Path) -> list[Archive]:
         OSError: The directory cannot be read.
     """
     try:
-        names = [(_NAME.fullmatch(path.name), path) for path in directory.iterdir()]
+        return parse_archives(directory.iterdir())
     except FileNotFoundError:
         return []
+
+
+def parse_archives(paths: Iterable[Path]) -> list[Archive]:
+    """Return the archives that the given paths name, oldest first. The files need not exist."""
+    names = ((_NAME.fullmatch(path.name), path) for path in paths)
     return sorted(Archive(int(name[2]), int(name[3]), name[1], path) for name, path in names if name)
 
 

@@ -7,6 +7,7 @@ is killed starts the work again. `verify.checkpoint` defines the format.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
@@ -205,15 +206,15 @@ class _Builder:
 # ----------------------------------------------------------------------------------------------------------- pruning
 
 
-def prune(store: Store) -> Steps:
-    """Apply the approved checkpoints in order, and return the space of their blocks to the file system.
+def prune(store: Store, until: float = math.inf) -> Steps:
+    """Apply the approved checkpoints up to a height in order, and return the space of their blocks to the file system.
 
     Raises:
         InvariantError: The voters approved another state than this node computes. Nothing was deleted.
         StorageError: The database cannot be read or written.
     """
     yield from _delete_archived(store)
-    while (proof := next_checkpoint(store)) is not None and proof.checkpoint is not None:
+    while (proof := next_checkpoint(store)) and proof.checkpoint is not None and proof.checkpoint.height <= until:
         yield from _store_state(store, proof, proof.checkpoint)
         yield from _delete_archived(store)
 

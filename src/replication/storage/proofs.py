@@ -93,15 +93,17 @@ def _provable_block(store: Store, height: int) -> tuple[QuorumCertificate[Commit
     return store.block(height)[1], entries, Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries])
 
 
-def export_lines(store: Store) -> Iterator[bytes]:
-    """Yield the JSON lines of an export of the audit log. The log may grow between two lines.
+def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:
+    """Yield the JSON lines of an export of the audit log, or of its blocks up to the height `until`.
+
+    The log may grow between two lines.
 
     Raises:
         ArchivedError: A new checkpoint has replaced lines that were not read yet.
     """
     store.query("PRAGMA shrink_memory")  # Cached pages would hide damage on the disk from the export's verifier.
     base = store.base.height
-    last = store.head()[0]
+    last = store.head()[0] if until is None else store.block(until)[0].header
     yield encode(Export(last.cluster, last.height, last.size, last.head, base)) + b"\n"
     for line in state_lines(store, base):
         yield line + b"\n"

@@ -4,6 +4,7 @@
 |---|---|
 | The audit log | The voting rule `audit_log_mib`, which is kept free from the start |
 | The write-ahead log, the hard state, pruning and `node.log` | `headroom_bytes` |
+| The archives, unless they have another volume | The setting `archive_mib`, which is also kept free |
 | The verdict log and the recordings | The rest, up to their settings |
 
 `Volume` only calculates, so the simulator can supply its own sizes.
@@ -60,18 +61,20 @@ class Volume(NamedTuple):
         ledger_bytes: The size of the node's database, with its write-ahead log.
         verdict_bytes: The size of the verdict log's files.
         audit_log_mib: The voting rule that limits the audit log.
+        archive_bytes: The space that further archives may take on this volume.
     """
 
     free_bytes: int
     ledger_bytes: int
     verdict_bytes: int
     audit_log_mib: int
+    archive_bytes: int = 0
 
     @classmethod
-    def measure(cls, ledger: Path, verdict_log: Path, audit_log_mib: int) -> Volume:
+    def measure(cls, ledger: Path, verdict_log: Path, audit_log_mib: int, archive_bytes: int = 0) -> Volume:
         """Measure the volume that holds the two databases."""
         free_bytes = shutil.disk_usage(ledger.parent).free
-        return cls(free_bytes, _database_bytes(ledger), _database_bytes(verdict_log), audit_log_mib)
+        return cls(free_bytes, _database_bytes(ledger), _database_bytes(verdict_log), audit_log_mib, archive_bytes)
 
     @property
     def spare_bytes(self) -> int:
@@ -79,7 +82,7 @@ class Volume(NamedTuple):
         headroom = headroom_bytes(self.audit_log_mib)
         # An audit log that exceeds a lowered rule still needs working space.
         reserved = max(self.audit_log_mib * MIB + headroom - self.ledger_bytes, headroom // 2)
-        return self.free_bytes + self.verdict_bytes - reserved - MIN_VERDICT_LOG_BYTES
+        return self.free_bytes + self.verdict_bytes - reserved - self.archive_bytes - MIN_VERDICT_LOG_BYTES
 
     @property
     def verdict_limit(self) -> int:

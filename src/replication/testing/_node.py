@@ -31,7 +31,6 @@ from replication.node.rpc.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
-from replication.node.runtime.log_keeper import LogKeeper
 from replication.node.runtime.peers import PeerConnections
 from replication.node.server import create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
@@ -93,7 +92,7 @@ class InProcessNode:
         self._services = (
             self._permits,
             ApprovalService(self._driver),
-            ClientService(VOTER, self.genesis, self._driver, pins, _no_host, LogKeeper(self._driver, self._store)),
+            ClientService(VOTER, self.genesis, self._driver, pins, _no_host),
         )
 
     @property

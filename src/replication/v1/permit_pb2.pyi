@@ -1016,6 +1016,7 @@ class PermitHealth(_message.Message):
 
     QUOTAS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    ARCHIVES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
         """The fullest instance of each quota."""
@@ -1024,19 +1025,106 @@ class PermitHealth(_message.Message):
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___PermitProblem]:
         """The problems of about the last five minutes."""
 
+    @_builtins.property
+    def archives(self) -> Global___ArchiveHealth:
+        """The state of the node's archive directory."""
+
     def __init__(
         self,
         *,
         quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
         problems: _abc.Iterable[Global___PermitProblem] | None = ...,
+        archives: Global___ArchiveHealth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archives", b"archives"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archives", b"archives", "problems", b"problems", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PermitHealth: _TypeAlias = PermitHealth  # noqa: Y015
+
+@_typing.final
+class ArchiveHealth(_message.Message):
+    """The state of a node's archive directory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    DAYS_LEFT_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    directory: _builtins.str
+    """The absolute path of the directory on the node's host."""
+    problem: _builtins.str
+    """Why the node cannot write an archive, and the fix. Empty if there is no problem."""
+    used_bytes: _builtins.int
+    """The size of the archives."""
+    room_bytes: _builtins.int
+    """The size that a further archive may have."""
+    days_left: _builtins.int
+    """The days until the directory is full at the current rate. Not set if that is unknown or never happens."""
+    expired: _builtins.int
+    """The number of archives with blocks that are older than `evidence_retention_days`."""
+    @_builtins.property
+    def files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the newest 256 archives."""
+
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveGap]:
+        """The oldest 256 runs of archived blocks of which the node has never had an archive."""
+
+    def __init__(
+        self,
+        *,
+        directory: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        used_bytes: _builtins.int = ...,
+        room_bytes: _builtins.int = ...,
+        days_left: _builtins.int | None = ...,
+        files: _abc.Iterable[_builtins.str] | None = ...,
+        gaps: _abc.Iterable[Global___ArchiveGap] | None = ...,
+        expired: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_days_left", b"_days_left", "days_left", b"days_left"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_days_left", b"_days_left", "days_left", b"days_left", "directory", b"directory", "expired", b"expired", "files", b"files", "gaps", b"gaps", "problem", b"problem", "room_bytes", b"room_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__days_left: _TypeAlias = _typing.Literal["days_left"]  # noqa: Y015
+    _WhichOneofArgType__days_left: _TypeAlias = _typing.Literal["_days_left", b"_days_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__days_left) -> _WhichOneofReturnType__days_left | None: ...
+
+Global___ArchiveHealth: _TypeAlias = ArchiveHealth  # noqa: Y015
+
+@_typing.final
+class ArchiveGap(_message.Message):
+    """Consecutive blocks of which a node has never had an archive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
+    """The height of the first block."""
+    last: _builtins.int
+    """The height of the last block."""
+    def __init__(
+        self,
+        *,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchiveGap: _TypeAlias = ArchiveGap  # noqa: Y015
 
 @_typing.final
 class QuotaUsage(_message.Message):

@@ -302,7 +302,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The quota {{ $labels.quota }} on node {{ $labels.instance }} is nearly full.
-          description: A full quota refuses reviews and proposals. Run acp doctor to find its user, and acp audit archive to free space.
+          description: A full quota refuses reviews and proposals, and a full or unusable archive directory keeps the nodes from freeing space. Run acp doctor to find the cause.
           runbook: deploy/docs/operate/backup.md#archive-the-audit-log
       - alert: AcpVerdictLogFull
         expr: acp_permit_quota_used_ratio{quota="verdict_log"} >= 0.8 or increase(acp_permit_problems_total{cause="verdicts_dropped"}[15m]) > 0

@@ -56,7 +56,16 @@ the kernel, and for the commands that an operator runs in the container. Takes t
 {{- end }}
 {{- $_ := set $tables "monitoring" (dict "listen" "0.0.0.0:9101") }}
 memory_mib = {{ include "acp.memoryMib" . }}
-{{ range $name, $table := omit $tables "memory_mib" }}
+{{- with $tables.archive_dir }}
+archive_dir = {{ toJson . }}
+{{- end }}
+{{- with $tables.archive_mib }}
+archive_mib = {{ int64 . }}
+{{- end }}
+{{- if $tables.delete_old_archives }}
+delete_old_archives = true
+{{- end }}
+{{ range $name, $table := omit $tables "memory_mib" "archive_dir" "archive_mib" "delete_old_archives" }}
 {{- include "acp.tomlTable" (dict "name" $name "table" $table) }}
 {{- end }}
 {{- end }}

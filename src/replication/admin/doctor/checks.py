@@ -227,8 +227,9 @@ def _check_volumes(observed: Observations) -> Iterator[Finding]:
         if status.volume_shortfall_bytes:
             yield _warning(
                 node,
-                f"the volume is {math.ceil(status.volume_shortfall_bytes / 2**20)} MiB too small for the audit log",
-                "Enlarge the volume, delete other files from it, or lower the voting rule audit_log_mib.",
+                f"the volume is {math.ceil(status.volume_shortfall_bytes / 2**20)} MiB too small for the audit log and "
+                "the archives",
+                "Enlarge the volume, delete other files, or lower archive_mib or the voting rule audit_log_mib.",
             )
 
 

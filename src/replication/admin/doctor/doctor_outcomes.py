@@ -17,7 +17,10 @@ from replication.ledger.results import Reason
 from replication.node.core.dry_run import Operation
 from replication.schema.voting_rules import ClusterRules
 
-ARCHIVE_ADVICE: Final = "Run acp audit archive DIRECTORY on each voter's host, or raise the voting rule audit_log_mib."
+ARCHIVE_ADVICE: Final = (
+    "Fix any problem with the nodes' archive directories, and wait for the next checkpoint. If the problem returns, "
+    "raise the voting rule audit_log_mib, or lower checkpoint_interval_ms."
+)
 
 NODE_ADVICE: Final = (
     "Restore the quorum if nodes are down. Otherwise check the clocks and the network between the nodes, and stop the "

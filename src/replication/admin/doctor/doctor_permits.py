@@ -11,6 +11,7 @@ from typing import Final
 
 from replication._util.codec import MalformedError, decode
 from replication.admin.doctor.checks import Availability, Finding, Severity
+from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
 from replication.node.core.permit_evaluator import Problem
@@ -136,6 +137,8 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
             yield Finding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
+    healths = {node: probe.health for node, probe in probes.items() if probe.health is not None}
+    yield from diagnose_archives({node: health.archives for node, health in healths.items() if health.archives})
 
 
 def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:

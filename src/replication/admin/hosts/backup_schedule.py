@@ -39,12 +39,14 @@ class BackupSeries:
         voter: The voter's ID, with which each file name begins.
         suffix: The end of each file name. It differs by kind, so that partial backups never displace complete ones.
         keep: The number of backups to keep.
+        copy_archives: A function that is called after each backup, when the oldest backups have made room.
     """
 
     directory: Path
     voter: str
     suffix: str
     keep: int
+    copy_archives: Callable[[], object] = lambda: None
 
     def add(self, write: Callable[[Path], int]) -> tuple[Path, int]:
         """Create a backup with `write`, and only then delete the oldest ones. Return the file and its block height.
@@ -60,6 +62,7 @@ class BackupSeries:
         with self._reporting_errors():
             for old in others[self.keep - 1 :]:
                 old.unlink(missing_ok=True)
+        self.copy_archives()
         return file, height
 
     def prepare(self) -> None:

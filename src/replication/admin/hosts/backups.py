@@ -31,6 +31,7 @@ import datetime as dt
 import json
 import os
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -74,6 +75,8 @@ from replication.policy.source_record import COPY_DIRECTORY, RECORD_FILE
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
+from replication.storage.archive_directory import read_contents
+from replication.storage.archives import list_archives
 from replication.storage.database import Store, Write
 from replication.storage.state_transfer import Installer, state_lines
 from replication.v1 import peer_pb2
@@ -103,7 +106,7 @@ class _Log(NamedTuple):
 
 
 class BackupError(OperatorError, reason="BACKUP_REFUSED"):
-    """A backup could not be created or restored, and nothing was changed.
+    """A backup could not be created or restored, or archives could not be copied. No data was lost.
 
     Common causes are a target file that already exists, a full disk, a truncated or modified backup, and a node
     directory that still has a database. Fix the cause that the message names, or use another backup.
@@ -187,6 +190,32 @@ def back_up(
         page = _fetch_page(channel, MAX_INTEGER)
         lines = _fetched_lines(channel, page.checkpoint, page.height)
         return _write_backup(checked, file, _Log(page.height, page.checkpoint, lines), passphrase)
+
+
+def copy_archives(source: Path, target: Path) -> list[Path]:
+    """Copy the archives that the directory `target` lacks, and return the copies. Damaged archives are left out.
+
+    Raises:
+        BackupError: A directory cannot be read or written.
+    """
+    copies = []
+    try:
+        for archive in list_archives(source):
+            copy = target / archive.path.name
+            with contextlib.suppress(FileNotFoundError):  # The operator may move an archive away at any time.
+                if not copy.exists() and read_contents(archive.path) is not None:
+                    target.mkdir(mode=0o700, exist_ok=True)
+                    for leftover in target.glob(f".{copy.name}.*.tmp"):  # A killed backup leaves this file.
+                        leftover.unlink()
+                    with archive.path.open("rb") as original, atomic_write(copy, private=True) as stream:
+                        shutil.copyfileobj(original, stream)
+                    copies.append(copy)
+    except (OSError, OperatorError) as error:
+        raise BackupError(
+            f"The backup is saved, but the archives in {source} were not all copied to {target}. Check both "
+            f"directories, and back up again. Cause: {error}"
+        ) from error
+    return copies
 
 
 def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:

@@ -184,7 +184,6 @@ COMMANDS: Final[Commands] = {
         "audit log": (".audit.audit:log", "Show audit log entries."),
         "audit verify": (".audit.audit_verify:verify", "Verify and compare every node's copy of the audit log."),
         "audit export": (".audit.audit:export", "Export the audit log as JSON Lines."),
-        "audit archive": (".audit.archive:archive", "Archive the audit log, and vote to delete the archived blocks."),
         "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),
         "audit report": (
             ".audit.audit_report:report",

@@ -113,6 +113,8 @@ def dev(
         first = NodeDirectory(list_node_dirs(directory)[0])
         if is_new:  # All voters receive the same calls, so one recording is enough.
             configure(first.path, permits=replace(read_config(first.config).permits, record=True))
+            for node_dir in list_node_dirs(directory):
+                configure(node_dir, delete_old_archives=True)
         watch = PolicyWatch(first.path)
         started_ms = host_time_ms()
         options = [] if listen is None else [f"--listen={listen}"]

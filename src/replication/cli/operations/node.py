@@ -14,6 +14,7 @@ import typer
 
 from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
 from replication._util.logs import configure_logging
+from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.hosts import backups
@@ -26,6 +27,7 @@ from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, check_access
+from replication.storage.archives import DEFAULT_DIRECTORY
 
 NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
 PassphraseOption = Annotated[
@@ -102,6 +104,9 @@ def backup(
     The node can keep running. Its keys and configuration are encrypted with a passphrase. A backup never includes the
     node's safety state, which records what the node has signed. See `acp node restore`.
 
+    Except with --keys-only, the command also copies the node's new archives to the directory `archives` beside the
+    backup. It never deletes an archive.
+
     With --keep, the command names the file after the node and the time, and then deletes the node's oldest backups of
     the same kind. With --every, it backs up only a running node, and retries after a failure.
 
@@ -125,11 +130,20 @@ def backup(
         current = passphrase if passphrase_file is None else _passphrase(passphrase_file, new=True)  # It may rotate.
         return backups.back_up(node_dir, target, current, with_audit_log=not keys_only, may_lock=every is None)
 
+    archives = (file.parent if keep is None else file) / DEFAULT_DIRECTORY
+    copies: list[Path] = []
+
+    def copy_archives() -> None:
+        if not keys_only:
+            access = check_access(node_dir)
+            copies[:] = backups.copy_archives(access.node_dir.archives(access.config), archives)
+
     if keep is None:
         height = write(file)
+        copy_archives()
     else:
         suffix = ".data.backup" if data_only else ".keys.backup" if keys_only else ".backup"
-        series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep)
+        series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep, copy_archives)
         if interval_ms is not None:
             _run_schedule(series, write, interval_ms, metrics)
         file, height = series.add(write)
@@ -139,6 +153,7 @@ def backup(
         if keys_only
         else f"the audit log of {node_dir} up to height {height}"
     )
+    copied = [f"Copied {pluralize(len(copies), 'new archive')} to {archives}."] if copies else []
     advice = (
         "The backup contains no keys, so it cannot replace a lost host."
         if data_only
@@ -148,8 +163,8 @@ def backup(
         )
     )
     return CommandResult(
-        {"file": file, "height": height, "data_only": data_only, "warnings": warnings},
-        messages=(f"Saved {contents} to {file}.", *warnings, advice),
+        {"file": file, "height": height, "data_only": data_only, "archives": copies, "warnings": warnings},
+        messages=(f"Saved {contents} to {file}.", *copied, *warnings, advice),
     )
 
 

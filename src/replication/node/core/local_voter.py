@@ -15,6 +15,8 @@ The voter therefore remembers an early vote until the proposal is too old to be 
 A vote on a pending call follows from the voter's verdict on that permit request, or from approvers (§17.9).
 A limit overrides both, and the operator too.
 
+A checkpoint is approved only if the node has archived its blocks and computed the same values (§19).
+
 Every vote is durable before it is sent, and never changes. Sending a vote again, in any ballot, is harmless.
 """
 
@@ -37,7 +39,6 @@ from replication.ledger.admission import count_fitting, read_command
 from replication.ledger.application import VotingApplication
 from replication.ledger.charges import ballot_length
 from replication.ledger.execution import Execution
-from replication.ledger.governance import change_bytes
 from replication.ledger.quotas import longest_ballot
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
@@ -53,7 +54,7 @@ from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voti
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
 from replication.policy.approvers import follow_approvers, groups_for, tool_approvers
-from replication.schema.epochs import Checkpoint, UpdateRules, read_checkpoint
+from replication.schema.epochs import Checkpoint, UpdateRules
 from replication.schema.permits import VerdictValue
 from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
 
@@ -68,6 +69,10 @@ MAX_REQUEST_IDS: Final = 16
 
 PURGE_INTERVAL_MS: Final = 10_000
 """The interval, in block time, between purges of obsolete early votes."""
+
+AUTOMATIC_CHECKPOINTS: Final = (
+    "Only the nodes propose and vote on checkpoints, after they have archived the blocks. See `acp doctor`."
+)
 
 
 class _StoredVote(CanonicalStruct, frozen=True):
@@ -121,7 +126,7 @@ class LocalVoter:
         self.verdicts = VerdictMemory(self.late_verdicts.append)
         """This voter's recent verdicts. The node records every verdict here when it signs the verdict."""
         self.archived: Checkpoint | None = None
-        """The only checkpoint that this voter may approve: the one for which its operator has written an archive."""
+        """The only checkpoint that this voter may approve: the one for which its node has written an archive."""
         self._voter = voter
         self._key = key
         self._application = application
@@ -214,6 +219,11 @@ class LocalVoter:
                 self._on_opened(item)
         self._vote_from_approvals(open_proposals)
 
+    def approve_archived(self, checkpoint: Checkpoint) -> None:
+        """Approve every current and future proposal of a checkpoint that this node has archived and computed."""
+        self.archived = checkpoint
+        self._vote_from_approvals(self._application.state.open)
+
     def vote_on_late_verdicts(self) -> None:
         """Vote on the pending calls that were committed before this voter had signed its verdict."""
         self._vote_from_approvals(self.late_verdicts)
@@ -228,6 +238,11 @@ class LocalVoter:
             item = self._application.state.open.get(digest)
             tracked = self._known.get(digest)
             if item is None or tracked is None or tracked.vote is not None or self._voter in item.votes:
+                continue
+            if item.proposal.checkpoint is not None:
+                if item.proposal.checkpoint == self.archived:
+                    voted_ms = max(self._application.state.time_ms, tracked.created_ms)
+                    self._record_vote(Vote(digest, VoteValue.APPROVE.value, "archived and verified", 0, voted_ms))
                 continue
             if item.proposal.call is not None:
                 choice = self._vote_on_call(item, item.proposal.call, tracked)
@@ -325,8 +340,6 @@ class LocalVoter:
         # A proposal that needs an upgrade is evaluated again when the node restarts with the newer release.
         if item is not None and (self._voter in item.votes or _needs_upgrade(item.proposal)):
             return
-        if item is not None and _checkpoint_in(item.proposal) is not None:
-            return
         # A verdict or a policy's result can arrive after the approvers have rejected the proposal.
         veto = self._approvers_vote(item) if item is not None and value is VoteValue.APPROVE else None
         if veto is not None and veto[0] is VoteValue.REJECT:
@@ -359,11 +372,8 @@ class LocalVoter:
                 "you approve this proposal."
             )
             return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
-        if value is VoteValue.APPROVE and _checkpoint_in(item.proposal) not in (None, self.archived):
-            message = (
-                f"{item.id} deletes blocks. Approve it with `acp audit archive`, which first saves and checks them."
-            )
-            return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
+        if item.proposal.checkpoint is not None:  # A rejection could not be taken back, and would block the archive.
+            return refused(Reason.GOVERNANCE_REFUSED, AUTOMATIC_CHECKPOINTS, item.id)
         recorded = item.votes.get(self._voter)
         tracked = self._known.setdefault(
             digest, VoteState(item.proposal.proposer, item.proposal.created_ms, is_open=True)
@@ -456,8 +466,6 @@ class LocalVoter:
     def begin_epoch(self) -> None:
         """Requeue the uncommitted votes at the start of an epoch, because the previous epoch's ballots are invalid."""
         self._ballots.clear()
-        # A checkpoint may have ended the epoch. Approving that checkpoint again would refund its space twice.
-        self.archived = None
         for item in self._application.state.open.values():
             self._resubmit_vote(item)
         # Also runs at startup; f or the group may have changed.
@@ -565,7 +573,8 @@ class LocalVoter:
         if tracked is None:
             tracked = VoteState(item.proposal.proposer, item.proposal.created_ms)
             self._known[digest] = tracked
-            if item.proposal.grant is not None:  # §17.13: only humans approve a grant.
+            # §17.13 and §19: only humans approve a grant, and only an archive approves a checkpoint.
+            if item.proposal.grant is not None or item.proposal.checkpoint is not None:
                 tracked.is_deferred = True
             elif self._has_policy and self._voter not in item.votes and item.proposal.call is None:
                 self._request_policy(item.proposal)
@@ -628,10 +637,6 @@ def _interleave(queues: Iterable[list[Vote]]) -> list[Vote]:
     """Return the first vote of each queue, then the second vote of each queue, and so on."""
     ranked = (pair for queue in queues for pair in enumerate(queue))
     return [vote for _, vote in sorted(ranked, key=lambda pair: pair[0])]
-
-
-def _checkpoint_in(proposal: Proposal) -> Checkpoint | None:
-    return read_checkpoint(change_bytes(proposal)) if proposal.action == GOVERNANCE else None
 
 
 def _needs_upgrade(proposal: Proposal) -> bool:

@@ -353,6 +353,7 @@ _SNAPSHOT_METRICS: Final = (
         "The used fraction of the fullest instance of each permit quota: account_queue, enforcer_queue, "
         "account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
         "The audit log has audit_log_share, audit_log_reserve and audit_log_client. "
+        "The quota audit_log_archives is the archive directory, and is 1 while the node cannot write an archive. "
         "`acp doctor` names the agent and the enforcement point.",
         lambda node: {usage.quota: usage.used / usage.limit for usage in node.permits.quotas},
         label="quota",

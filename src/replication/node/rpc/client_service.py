@@ -36,6 +36,7 @@ from replication.ledger.quotas import from_reserve
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
 from replication.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
+from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
 from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc import responses
@@ -47,7 +48,6 @@ from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
-from replication.node.runtime.log_keeper import LogKeeper
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
@@ -104,9 +104,7 @@ class ClientService:
         driver: Driver,
         pinned_keys: PinnedKeys,
         status: Callable[[], messages.ClusterStatus],
-        keeper: LogKeeper,
     ) -> None:
-        self._keeper = keeper
         self._voter = voter
         self._genesis = genesis
         self._driver = driver
@@ -172,6 +170,8 @@ class ClientService:
             restriction=request.restriction,
             repaired=self._core.application.epoch.repaired,
         )
+        if proposal.checkpoint is not None:
+            raise RequestRejectedError(Reason.GOVERNANCE_REFUSED, AUTOMATIC_CHECKPOINTS)
         if request.action == RELEASE and request.seen is None:
             release = proposal
             proposal = await self._driver.read(lambda _: self._core.match_committed_release(release, disclosure))
@@ -594,14 +594,6 @@ class ClientService:
         while lines := await self._lines(export):
             for part in _bounded(lines):
                 yield part
-
-    async def prepare_checkpoint(
-        self, request: messages.PrepareCheckpointRequest, caller: Caller
-    ) -> messages.PreparedCheckpoint:
-        """Compute a checkpoint, and allow this voter to approve it. The caller needs the permission to vote."""
-        self._pinned_keys.require(caller)
-        checkpoint = await create_node_task(self._keeper.prepare(request.height))
-        return messages.PreparedCheckpoint(responses.as_json(encode(checkpoint)))
 
     # -------------------------------------------------------------------------------------------------------- cluster
 

@@ -190,6 +190,8 @@ class PermitService:
         memory = MemorySizes.of(config)
         self._settings = config.permits
         self._first_probe: asyncio.Task[object] | None = None
+        self.archives: Callable[[], api_messages.ArchiveHealth | None] = lambda: None
+        """The source of the state of the archive directory, which `health` includes."""
         self.problems = ProblemCounter()
         self.verdict_counts = VerdictCounts()
         self.log = VerdictKeeper(checked, driver, self.problems, volume)
@@ -815,10 +817,16 @@ class PermitService:
         """Return the fullest instance of each quota, and the recent problems."""
         usage = [*self._queue_usage(), *self._pending_usage(), self.log.usage()]
         usage += audit_log_usage(self._core.application.state, self._core.voter)
+        if archives := self.archives():
+            # A directory that takes no archive counts as full, and one that never fills up as empty.
+            used = 0 if archives.days_left is None else archives.used_bytes
+            sizes = (1, 1) if archives.problem else (used, max(1, used + archives.room_bytes))
+            usage.append(QuotaUsage("audit_log_archives", *sizes))
         fullest = {item.quota: item for item in sorted(usage, key=lambda item: item.used / item.limit)}
         return api_messages.PermitHealth(
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
             problems=(*self.problems.recent(), *self.log.damage()),
+            archives=archives,
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:

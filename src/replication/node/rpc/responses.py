@@ -147,9 +147,11 @@ def _is_standard_stop(proposal: Proposal, rules: ClusterRules) -> bool:
 def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, messages.ProposalInfo]]:
     """Return up to `count` open proposals after the position `after`, each with its own position.
 
-    Pending tool calls come after all other proposals.
+    Pending tool calls come after all other proposals. Checkpoints are omitted, so that no inbox shows them.
     """
-    rows = [(row.number, row) for row in store.open_rows(after, count, permits=False)]
+    checkpoints = {item.number for item in store.state.open.values() if item.proposal.checkpoint is not None}
+    others = store.open_rows(after, count + len(checkpoints), permits=False)
+    rows = [(row.number, row) for row in others if row.number not in checkpoints][:count]
     calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)
     rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls]
     return [(position, proposal(store, row, listed=True)) for position, row in rows]
@@ -263,7 +265,7 @@ def awaiting_vote(state: State, voter: str) -> list[tuple[int, int]]:
     if voter not in state.epoch:
         return []
     awaited = (item for item in state.open.values() if voter not in item.votes)
-    return [(item.proposed_ms, item.deadline[0]) for item in awaited]
+    return [(item.proposed_ms, item.deadline[0]) for item in awaited if item.proposal.checkpoint is None]
 
 
 def pending_call_age_ms(state: State, now_ms: int) -> int:

@@ -1,9 +1,10 @@
-"""The background work on a node's audit log: integrity checks, checkpoints, and catching up from a checkpoint."""
+"""The background work on a node's audit log: integrity checks, archives, and catching up from a checkpoint."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
@@ -11,14 +12,25 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
+
+from replication._util.codec import encode
 from replication._util.files import sync_directory
-from replication.errors import PeerError, VerificationError
-from replication.node.runtime.driver import Driver
+from replication._util.times import host_time_ms
+from replication.api.messages import ArchiveHealth
+from replication.consensus.approval import GOVERNANCE
+from replication.errors import OperatorError, PeerError, StorageError, VerificationError
+from replication.ledger.admission import split_evidence
+from replication.node.core.state_machine import NotSigningError
+from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.node.runtime.peers import PeerConnections
-from replication.schema.epochs import ChangeError, Checkpoint
+from replication.ordering.mempool import MempoolFullError
+from replication.schema.epochs import Checkpoint
+from replication.schema.records import Proposal
 from replication.storage import checkpoints
+from replication.storage.archive_directory import ArchiveDirectory
 from replication.storage.database import Store
-from replication.storage.proofs import epoch_proofs
+from replication.storage.proofs import epoch_proofs, export_lines
 from replication.storage.scrubber import scrub
 from replication.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
 from replication.verify.epochs import EpochChain
@@ -32,6 +44,24 @@ SCRUB_PAUSE_SECONDS: Final = 0.02
 SCRUB_INTERVAL_SECONDS: Final = 3600.0
 """The interval between integrity checks of an audit log that has not grown."""
 
+POLL_SECONDS: Final = 0.5
+"""The interval at which the node looks for a due or approved checkpoint in its ledger."""
+
+SURVEY_SECONDS: Final = 5.0
+"""The interval at which the node examines its archive directory, and the shortest pause after a failed archive."""
+
+RETRY_FACTOR: Final = 10
+"""The pause after a failed archive, as a multiple of the attempt's duration."""
+
+TURN_SECONDS: Final = 1.0
+"""The time between the turns of two voters to propose a checkpoint."""
+
+PATIENCE_SECONDS: Final = 20.0
+"""How long a voter waits for another voter's proposal of a checkpoint, and between its own proposals."""
+
+ARCHIVE_PAGE_BYTES: Final = 1024 * 1024
+"""The amount of an export that is compressed at once."""
+
 _FINISHED: Final = object()
 
 _log = logging.getLogger(__name__)
@@ -40,22 +70,150 @@ _log = logging.getLogger(__name__)
 class LogKeeper:
     """The owner of the long operations on a node's database. Each runs in short steps between the driver's writes."""
 
-    def __init__(self, driver: Driver, store: Store) -> None:
+    def __init__(self, driver: Driver, store: Store, archives: ArchiveDirectory) -> None:
         self._driver = driver
         self._store = store
-        self._changing_base = asyncio.Lock()
+        self._archives = archives
+        self._voter = driver.core.local_voter
+        self._failure = ""
+        """The error of the last attempt to write an archive, or an empty string."""
+        self._reported = ""
 
-    async def prune(self) -> None:
-        """Delete the blocks of each approved checkpoint, until canceled."""
+    def archive_health(self) -> ArchiveHealth:
+        """Return the state of the archive directory."""
+        health = self._archives.health
+        return structs.replace(health, problem=health.problem or self._failure)
+
+    async def archive_and_prune(self) -> None:
+        """Archive the blocks of each due checkpoint, and delete those of each approved checkpoint, until canceled."""
+        applied = None
+        survey_at = retry_at = 0.0
+        try:
+            while True:
+                state = self._store.state
+                if state.checkpoint_approval != applied:
+                    applied = state.checkpoint_approval
+                    await self._prune()
+                    survey_at = retry_at = 0.0
+                elif state.checkpoint_due not in (0, self._archived_height) and time.monotonic() >= retry_at:
+                    started = time.monotonic()
+                    await self._approve(state.checkpoint_due)
+                    retry_at = time.monotonic() + max(SURVEY_SECONDS, RETRY_FACTOR * (time.monotonic() - started))
+                elif time.monotonic() >= survey_at:
+                    await self._survey()
+                    survey_at = time.monotonic() + SURVEY_SECONDS
+                else:
+                    await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self._archives.closed.set()
+
+    @property
+    def _archived_height(self) -> int:
+        return 0 if self._voter.archived is None else self._voter.archived.height
+
+    async def _prune(self) -> None:
+        await self._run(checkpoints.prune(self._store, self._store.base.height))  # A kill may have interrupted this.
+        while (proof := await self._driver.read(checkpoints.next_checkpoint)) and (approved := proof.checkpoint):
+            # A quorum does not wait for a slow node. If this node cannot archive, the voters that approved have copies.
+            if approved.height != self._archived_height:
+                await self._archive(approved.height)
+            await self._run(checkpoints.prune(self._store, approved.height))
+            self._failure = ""  # A failure has now become a gap.
+            _log.info("deleted the archived blocks up to height %d", approved.height)
+
+    async def _approve(self, height: int) -> None:
+        """Archive the blocks up to a height, compute the checkpoint, and let this voter approve exactly that one."""
+
+        def steps() -> Iterator[None]:
+            self._voter.approve_archived((yield from checkpoints.build(self._store, height)))
+
+        if await self._archive(height):
+            await self._run(steps())
+            self._driver.wake()
+
+    async def _archive(self, height: int) -> bool:
+        """Write the archive of the blocks up to a height, and return whether it is durable and verified."""
+        await self._survey()
+        if self._archives.health.problem:
+            return False
+        try:
+            _log.info("archived the blocks up to height %d in %s", height, await self._write_archive(height))
+            self._failure = ""
+        except OperatorError as error:
+            if isinstance(error, StorageError):
+                raise
+            self._failure = str(error)
+        await self._survey()
+        return not self._failure
+
+    async def _write_archive(self, height: int) -> Path:
+        archives = self._archives
+        base = self._store.base.height
+        first_ms, last_ms = await self._driver.read(
+            lambda store: [store.block(number)[0].header.time_ms for number in (base + 1, height)]
+        )
+        lines = export_lines(self._store, height)
+        page = bytearray()
+        steps = map(page.extend, lines)
+        await self._step(steps)
+        await asyncio.to_thread(archives.append, bytes(page), first_ms)
+        has_more = True
+        while has_more:
+            page.clear()
+            while has_more and len(page) < ARCHIVE_PAGE_BYTES:
+                has_more = await self._step(steps)
+            await asyncio.to_thread(archives.append, bytes(page), last_ms)
+        return await asyncio.to_thread(archives.finish, base and base + 1, height, self._store.genesis)
+
+    async def _survey(self) -> None:
+        store = self._store
+        await asyncio.to_thread(self._archives.survey, store.base.height, store.state.epoch.rules, host_time_ms())
+        if self._archives.health.problem:
+            self._failure = ""  # The survey also notices when the problem is fixed.
+        problem = self.archive_health().problem
+        if problem and problem != self._reported:
+            _log.error("this node approves no checkpoint. %s", problem)
+        self._reported = problem
+
+    async def propose(self) -> None:
+        """Propose each checkpoint that this node has archived and that is still due, until canceled.
+
+        The voters take turns, so there is normally one proposal. A voter waits only once for the proposal of another
+        voter, because a faulty voter can withdraw its proposals at any time.
+        """
+        core = self._driver.core
+        known = None
+        due_at = patient_until = 0.0
         while True:
-            approval = self._store.state.checkpoint_approval
-            async with self._changing_base:
-                base = self._store.base
-                await self._run(checkpoints.prune(self._store))
-                if self._store.base != base:
-                    _log.info("deleted the archived blocks up to height %d", self._store.base.height)
-            while self._store.state.checkpoint_approval == approval:
-                await self._driver.wait_beyond(self._driver.audit_size)
+            await asyncio.sleep(POLL_SECONDS)
+            state = self._store.state
+            checkpoint = self._voter.archived
+            if checkpoint is None or checkpoint.height != state.checkpoint_due or core.replica.signing_disabled_reason:
+                continue
+            now = time.monotonic()
+            if checkpoint != known:
+                known = checkpoint
+                due_at = now + TURN_SECONDS * ((state.epoch.ids.index(core.voter) + checkpoint.height) % state.epoch.n)
+                patient_until = due_at + PATIENCE_SECONDS
+            proposers = {item.proposal.proposer for item in state.open.values() if item.proposal.checkpoint == known}
+            is_covered = core.voter in proposers or (proposers and now < patient_until)
+            if now >= due_at and not is_covered and core.can_decide(self._driver.clock()):
+                await self._submit(checkpoint)
+                due_at = time.monotonic() + PATIENCE_SECONDS
+
+    async def _submit(self, checkpoint: Checkpoint) -> None:
+        core = self._driver.core
+        evidence, _ = split_evidence(GOVERNANCE, encode(checkpoint), "")
+        # The ledger remembers a request ID for days, so a derived ID could not be used again after an expiry.
+        proposal = Proposal(
+            core.voter, secrets.token_hex(16), GOVERNANCE, "checkpoint", evidence, 0, 0, 0, reserve=True
+        )
+        with suppress(NoQuorumError, NotSigningError, MempoolFullError):
+            outcome = await self._driver.ask(
+                lambda ticket, now_ms: core.propose(ticket, core.with_current_time(proposal, now_ms))
+            )
+            if not outcome.accepted and checkpoint.height == self._store.state.checkpoint_due:
+                _log.warning("failed to propose the checkpoint at height %d: %s", checkpoint.height, outcome.message)
 
     async def scrub(self) -> None:
         """Repeatedly verify the stored audit log. Damage stops the node, as it does at startup."""
@@ -70,26 +228,6 @@ class LogKeeper:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SCRUB_INTERVAL_SECONDS):
                     await self._driver.wait_beyond(size)
-
-    async def prepare(self, height: int) -> Checkpoint:
-        """Compute the checkpoint at a height, and allow this voter to approve exactly that checkpoint.
-
-        Raises:
-            ChangeError: The height is out of range, or another checkpoint was approved meanwhile.
-        """
-        store = self._store
-        voter = self._driver.core.local_voter
-        prepared: list[Checkpoint] = []
-
-        def steps() -> Iterator[None]:
-            require_range(store, height)
-            prepared.append((yield from checkpoints.build(store, height)))
-            require_range(store, height)
-            voter.archived = prepared[0]
-
-        async with self._changing_base:
-            await self._run(steps())
-        return prepared[0]
 
     async def _run(self, steps: Iterator[object]) -> None:
         while await self._step(steps):
@@ -146,17 +284,3 @@ def _epoch_chain(store: Store) -> EpochChain:
     chain = EpochChain(store.genesis)
     chain.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
     return chain
-
-
-def require_range(store: Store, height: int) -> None:
-    """Raise `ChangeError` unless this node can make a checkpoint at `height`.
-
-    The height must not precede the approval of the previous checkpoint, or the same space would be refunded twice.
-    """
-    lowest = max(1, store.state.checkpoint_approval)
-    is_current = checkpoints.next_checkpoint(store) is None and lowest > store.base.height
-    if not is_current or not lowest <= height <= store.state.height:
-        raise ChangeError(
-            f"This node cannot make a checkpoint at height {height}. The height must be from {lowest} to "
-            f"{store.state.height}, and the node must have applied the previous checkpoint. Run the command again."
-        )

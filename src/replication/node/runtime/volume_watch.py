@@ -27,8 +27,8 @@ async def watch_volume(measure: Callable[[], Volume], log_file: Path) -> None:
         volume = measure()
         if volume.shortfall and volume.audit_log_mib != reported_mib:
             _log.warning(
-                "the volume is %d MiB too small for audit_log_mib = %d: enlarge the volume, delete other files, or "
-                "lower the voting rule",
+                "the volume is %d MiB too small for audit_log_mib = %d and the archives: enlarge the volume, delete "
+                "other files, or lower that voting rule or archive_mib",
                 math.ceil(volume.shortfall / MIB),
                 volume.audit_log_mib,
             )

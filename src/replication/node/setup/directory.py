@@ -10,6 +10,7 @@
 | tls/revoked | The revoked names, keys and TLS certificates (optional) |
 | issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
+| data/archives.txt | The names of all archives that the node has had, also of those that were moved away |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | archives/ | The archives of old blocks, unless config.toml names another path (mode 0700) |
 | node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
@@ -91,6 +92,7 @@ class NodeDirectory:
         self.data = path / "data"
         self.ledger = path / "data" / "ledger.db"
         self.lock = path / "data" / "lock"
+        self.archive_history = path / "data" / "archives.txt"
         self.socket = path / SOCKET_PATH
         self.recordings = path / "recordings"
         self.pid = path / "node.pid"

@@ -182,7 +182,7 @@ def describe_change(
                 f"enroll {change.approver}", f"their only device will be {device_description}", differences
             )
         case Checkpoint(height):
-            return Description(f"delete the blocks up to {height}", "approve it with acp audit archive")
+            return Description(f"archive the blocks up to {height}", "the nodes decide this by themselves")
         case RemoveApprover(approver):
             return Description(f"remove approver {approver}")
         case RepairClock():
