@@ -234,10 +234,12 @@ def test_node_settings_are_valid_configuration_and_change_the_checksum(releases:
     assert pods(changed)["acp-issuer"] == pods(releases["trial"])["acp-issuer"]
 
 
-def test_default_volume_fits_the_default_audit_log_and_verdict_log(releases: Releases) -> None:
+def test_default_volume_fits_the_default_audit_log_archives_and_verdict_log(releases: Releases) -> None:
     claim = releases["trial"]["StatefulSet/acp-node"]["spec"]["volumeClaimTemplates"][0]
     size = int(claim["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) * 2**30
-    volume = Volume(size * 95 // 100, 0, 0, ClusterRules().audit_log_mib)  # A file system keeps some space.
+    archive_bytes = NodeConfig("a", "a:1").archive_mib * MIB
+    # A file system keeps some space.
+    volume = Volume(size * 95 // 100, 0, 0, ClusterRules().audit_log_mib, archive_bytes)
     assert not volume.shortfall
     assert volume.verdict_limit >= PermitSettings().max_log_mib * MIB
 

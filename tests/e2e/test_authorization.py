@@ -54,7 +54,6 @@ CALLS = {
     "replication.v1.AuditService/ListEpochs": {*READ_ROLES, "enforcer"},
     "replication.v1.AuditService/VerifyChain": READ_ROLES,
     "replication.v1.AuditService/ExportChain": READ_ROLES,
-    "replication.v1.AuditService/PrepareCheckpoint": {"operator", "admin"},
     "replication.v1.ClusterService/GetStatus": READ_ROLES,
     "replication.v1.ClusterService/ListVoters": READ_ROLES,
     "replication.v1.ClusterService/ReloadPolicy": {"operator", "admin"},

@@ -44,8 +44,8 @@ EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
     "replicas": ("replicas: a step ran", "replicas: CALL_ALREADY_RESUMED"),
     "full volumes": ("volume: a node exited",),
-    "archives": ("archive: a node fetched the checkpoint",),
-    "full audit log": ("remedy: acp audit archive",),
+    "archives": ("archive: a node fetched the checkpoint", "archive: the chain was verified"),
+    "full audit log": ("remedy: wait for the next checkpoint",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
     "limits filled": ("calls: credit ran",),
     "operator takes slots": (

@@ -18,10 +18,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import count, cycle, islice, product, takewhile
 from pathlib import Path
 from typing import TypeVar
 
+from tests.support.checkpoints import ARCHIVING_RULES, archives_in
 from tests.support.fleet_load import (
     CONVERSATION_CALLS,
     TIGHT_LIMIT,
@@ -74,7 +76,6 @@ class Faults:
     """The faults of a cycle. Each method returns when all voters sign again, so at most one voter is ever faulty."""
 
     def __init__(self, fleet: RunningFleet) -> None:
-        self.archives: list[Path] = []
         self.all: list[Callable[[], None]] = [
             self.kill_node,
             self.pause_node,
@@ -102,7 +103,7 @@ class Faults:
         host.wait_until_ready()
 
     def archive(self) -> None:
-        self.archives.append(self._fleet.archive())
+        self._fleet.archive()
 
     def corrupt_database(self) -> None:
         """Truncate a database. The node must refuse the file, and then recover from a checkpoint without the file."""
@@ -280,11 +281,11 @@ class SoakRun:
 
     def _collect(self) -> RunData:
         cluster = self._fleet.cluster
-        archived = [line for file in self.faults.archives for line in file.read_bytes().splitlines(keepends=True)]
+        exports = cluster.verify()
         return RunData(
             cluster.genesis,
             self._fleet.workload.operations,
-            {node: AuditLogExport((*archived, *lines)) for node, lines in cluster.verify().items()},
+            {node: AuditLogExport.after(archives_in(cluster), lines, node) for node, lines in exports.items()},
             Expectations(),
             healed_ms=now_ms(),
             end_ms=now_ms(),
@@ -314,7 +315,8 @@ async def warm_up(fleet: RunningFleet, seconds: float) -> None:
 
 async def soak(directory: Path, seconds: float, samples_file: Path) -> SoakRun:
     """Run a cluster in `directory` for `seconds`, and write the samples to a CSV file as they are taken."""
-    async with running_fleet(directory, sidecars=2, memory_mib=440, permits=PermitSettings(max_log_mib=16)) as fleet:
+    rules = replace(ARCHIVING_RULES, audit_log_mib=512, checkpoint_interval_ms=60_000)
+    async with running_fleet(directory, 2, rules, memory_mib=440, permits=PermitSettings(max_log_mib=16)) as fleet:
         await warm_up(fleet, min(WARM_UP_SECONDS, seconds))
         run = SoakRun(fleet, seconds)
         await run.run(samples_file)

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
-from pathlib import Path
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 
 from tests.support.ledger_builder import LedgerBuilder
-from tests.support.real_cluster import Cluster, CommandResult, run_acp
+from tests.support.real_cluster import Cluster, until
 
+from acp_harness.faults.checks import FILLER_TARGET, archives_of
 from acp_harness.simulation.signatures import FastKey
+from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.errors import RemoteError
 from replication.ledger.application import VotingApplication
 from replication.ordering.replica import Replica
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Checkpoint
+from replication.storage.archives import Archive
 from replication.storage.checkpoints import build, prune
 from replication.storage.database import Store, Write
 from replication.storage.state_transfer import Installer, state_lines
 from replication.verify import EpochChain
+
+ARCHIVING_RULES = replace(DEFAULT_RULES, audit_log_mib=64, checkpoint_interval_ms=1000)
+"""Voting rules under which about 50 large proposals make a checkpoint due."""
 
 
 def prepare(store: Store) -> Checkpoint:
@@ -67,6 +75,34 @@ def catch_up(store: Store, builder: LedgerBuilder) -> Store:
     return store
 
 
-def archive(cluster: Cluster, node: str, directory: Path, *options: str) -> CommandResult:
-    """Run `acp audit archive` as the operator of a node."""
-    return run_acp("audit", "archive", str(directory), "--node-dir", str(cluster.node_dir(node)), "--json", *options)
+def archives_in(cluster: Cluster, *nodes: str) -> list[Archive]:
+    """Return the archives of the given nodes, by default of all nodes, oldest first."""
+    return archives_of(map(cluster.node_dir, nodes or cluster.ids))
+
+
+def fill_until(cluster: Cluster, condition: Callable[[], object], node: str = "node-1", seconds: float = 120) -> None:
+    """Make large proposals at a node, so that checkpoints become due, until a condition holds."""
+    with cluster.client() as client:
+
+        def fill() -> object:
+            with suppress(RemoteError):  # The share can be full for a moment.
+                client.propose("escalate", FILLER_TARGET, {"text": "x" * 60_000}, expiry_ms=1, node=node)
+            return condition()
+
+        until(fill, "the large proposals have had their effect", seconds)
+
+
+def archive_everything(cluster: Cluster, *nodes: str, seconds: float = 120) -> None:
+    """Wait until the given nodes, by default all, have archived and deleted every block that exists now.
+
+    The cluster needs a small audit log and a short `checkpoint_interval_ms`, as in `ARCHIVING_RULES`.
+    """
+    nodes = nodes or tuple(cluster.ids)
+    with cluster.client() as client:
+        height = max(client.audit_head(node=node).height for node in nodes)
+
+        def is_deleted() -> bool:
+            return all(client.audit_entries(page_size=1, node=node).items[0].height > height for node in nodes)
+
+        fill_until(cluster, lambda: any(item.last >= height for item in archives_in(cluster)), nodes[0], seconds)
+        until(is_deleted, "the nodes have deleted the archived blocks", seconds)

@@ -21,8 +21,9 @@ from pathlib import Path
 from string import ascii_lowercase
 from typing import Any
 
+from tests.support.checkpoints import archives_in, fill_until
 from tests.support.conversations import ran, transcript_of, user
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 from tests.support.resources import Usage, children_of, usage_of
 
 from acp_harness.faults.agents import Agents
@@ -37,13 +38,14 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import Transcript, record
 from replication._util.codec import encode
 from replication._util.files import write_private
-from replication.admin.enrollment.provision import configure
+from replication.admin.enrollment.provision import DEFAULT_RULES, configure
 from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.client import AsyncClient
 from replication.crypto.roles import Role
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.grants import Grant
 from replication.schema.transcript_cache import TranscriptCache
+from replication.schema.voting_rules import ClusterRules
 
 RESULT_BYTES = 2000
 CONVERSATION_CALLS = 20
@@ -159,30 +161,29 @@ class RunningFleet:
             usages[host.name] = usage_of([host.process.pid, *children_of(host.process.pid)])
         return usages
 
-    def archive(self) -> Path:
-        """Archive the audit log, wait until every node has deleted the blocks, and return one voter's archive."""
+    def archive(self) -> None:
+        """Fill a share until the nodes archive, and wait until every node has deleted the blocks."""
         cluster = self.cluster
 
         def deletions(node: str) -> int:
             return cluster.log(node).count("deleted the archived")
 
         before = {node: deletions(node) for node in cluster.ids}
-        destination = str(cluster.directory.with_name("archives"))
-        result = run_acp("audit", "archive", destination, "--json", directory=cluster.directory, seconds=600)
-        assert result.code == 0, result
-        assert result.json["approved"], result
+        count = len(archives_in(cluster))
+        fill_until(cluster, lambda: len(archives_in(cluster)) > count, seconds=600)
         until(lambda: all(deletions(node) > before[node] for node in cluster.ids), "the nodes delete blocks", 600)
-        return Path(result.json["files"][0])
 
 
 @asynccontextmanager
-async def running_fleet(directory: Path, sidecars: int, **settings: Any) -> AsyncIterator[RunningFleet]:
+async def running_fleet(
+    directory: Path, sidecars: int, rules: ClusterRules = DEFAULT_RULES, **settings: Any
+) -> AsyncIterator[RunningFleet]:
     """Run four nodes with the given fields of `NodeConfig`, and the sidecars."""
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "policy.toml").write_text(POLICY)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     async with AsyncExitStack() as stack:
-        cluster = stack.enter_context(provisioned_cluster(directory / "c", start=False, policy=policy))
+        cluster = stack.enter_context(provisioned_cluster(directory / "c", start=False, policy=policy, rules=rules))
         for node in cluster.ids:
             configure(cluster.node_dir(node), **settings)
         cluster.local.start()  # `Cluster.start` uses the tests' fork server, which changes a node's memory.

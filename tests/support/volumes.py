@@ -13,6 +13,8 @@ from typing import Any, NoReturn
 from tests.support.environment import program
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
+from replication.admin.enrollment.provision import configure
+
 
 @contextmanager
 def small_volume(directory: Path, mib: int, not_run: Callable[[str], NoReturn]) -> Iterator[None]:
@@ -34,9 +36,10 @@ def small_volume(directory: Path, mib: int, not_run: Callable[[str], NoReturn]) 
 def cluster_on_small_volumes(
     directory: Path, mib: int, not_run: Callable[[str], NoReturn], *, start: bool = True, **options: Any
 ) -> Iterator[Cluster]:
-    """Like `provisioned_cluster`, but put each whole node directory on its own volume of `mib` MiB."""
+    """Like `provisioned_cluster`, but put each node directory, without its archives, on its own volume of `mib` MiB."""
     with ExitStack() as volumes, provisioned_cluster(directory, start=False, **options) as cluster:
         for node in cluster.ids:
+            configure(cluster.node_dir(node), archive_dir=str(directory.with_name(f"archives-{node}")))
             volumes.enter_context(small_volume(cluster.node_dir(node), mib, not_run))
         if start:
             cluster.start()

@@ -1,8 +1,11 @@
-"""Tests of `acp audit archive` on real nodes: catching up from a checkpoint, verification, backups and bad input."""
+"""Tests of real nodes that archive by themselves: catching up, verification, backups and unusable directories."""
 
 from __future__ import annotations
 
 import asyncio
+import gzip
+import os
+import shlex
 import shutil
 from functools import partial
 from pathlib import Path
@@ -11,25 +14,29 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.checkpoints import archive
-from tests.support.real_cluster import Cluster, run_acp, until, wait_for_proposal
+from tests.support.checkpoints import ARCHIVING_RULES, archive_everything, archives_in, fill_until
+from tests.support.real_cluster import Cluster, run_acp, until
 from tests.system.test_membership import GrowingCluster
 
 from replication import connect
 from replication.activity.audit import _certificates
+from replication.admin.enrollment.provision import configure
 from replication.admin.hosts.backups import back_up, restore
+from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import RemoteError
 from replication.issuer.membership import _unless_archived
+from replication.storage.archives import archive_name, list_archives
 
 pytestmark = pytest.mark.slow
 
 ONLINE = ("node-1", "node-2", "node-3")
 
 
-def wait_until_pruned(cluster: Cluster, count: int) -> None:
-    until(lambda: all(cluster.log(node).count("deleted the archived") == count for node in ONLINE), "the nodes prune")
+def findings(cluster: Cluster, text: str) -> list[dict[str, str]]:
+    """Return the doctor's findings whose message contains a text."""
+    return [finding for finding in cluster.acp("doctor", "--json").json if text in finding["message"]]
 
 
 async def check_readers_skip_archived(config: ClientConfig, archived: str, kept: str) -> None:
@@ -44,8 +51,7 @@ async def check_readers_skip_archived(config: ClientConfig, archived: str, kept:
 def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    cluster = make_cluster(approving=True)
-    archives = tmp_path / "archives"
+    cluster = make_cluster(approving=True, rules=ARCHIVING_RULES)
     cluster.decide("held")
     cluster.settle()
     cluster.stop("node-4")
@@ -56,16 +62,16 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
         for number in range(8):  # The state then has several pages.
             held = client.propose("quarantine", f"large-{number}", {"text": "x" * 60_000}, wait_for_decision=True)
     cluster.decide("released", "release")
-    for node in ONLINE:
-        cluster.settle(3)
-        assert archive(cluster, node, archives).json["approved"] == (node == ONLINE[-1])
-    wait_until_pruned(cluster, 1)
-    cluster.decide("later")
-    assert cluster.acp("audit", "archive", str(archives), "--json").json["approved"]
-    wait_until_pruned(cluster, 2)
+    archive_everything(cluster, *ONLINE)
 
     cluster.start_node("node-4")
     cluster.settle()
+    (gap,) = until(lambda: findings(cluster, "lack the blocks"), "the doctor names the gap of node-4")
+    program, *sources, target = shlex.split(gap["advice"].removeprefix("Run: "))
+    assert (program, Path(target)) == ("cp", cluster.node_dir("node-4") / "archives")
+    for source in sources:
+        shutil.copy(source, target)
+    until(lambda: not findings(cluster, "lack the blocks"), "the gap is filled")
     growing = GrowingCluster(cluster)
     growing.add("node-5")
     cluster.stop("node-2")  # Both nodes that started from the checkpoint are now needed for a quorum.
@@ -85,11 +91,11 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
 
     rest = tmp_path / "rest.jsonl"
     assert cluster.acp("audit", "export", "-o", str(rest), "--node", "node-4").code == 0
-    files = [*sorted(archives.glob("node-1-*")), rest]
+    files = [*(archive.path for archive in archives_in(cluster)), rest]
     assert cluster.acp("verify", *map(str, files), "--json").json["checkpoint"] == 0
     for command in ("verify", rest), ("verify", certificate), ("audit", "report"), ("audit", "report", "--from", rest):
         assert cluster.acp(*map(str, command)).code == 0, command
-    for file in files:
+    for file in files[0], rest:
         original = file.read_bytes()
         middle = len(original) // 2
         for damaged in original[:middle] + bytes([original[middle] ^ 1]) + original[middle + 1 :], original[:middle]:
@@ -97,6 +103,12 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
             assert cluster.acp("verify", *map(str, files)).code == ExitCode.VERIFICATION
         file.write_bytes(original)
 
+    backup = run_acp(
+        "node", "backup", str(tmp_path / "b"), "--data-only", "--keep=1", f"--node-dir={cluster.node_dir('node-1')}"
+    )
+    assert backup.code == 0, backup
+    copies = list_archives(tmp_path / "b" / "archives")
+    assert [copy[:3] for copy in copies] == [archive[:3] for archive in archives_in(cluster, "node-1")]
     for node in "node-1", "node-2":  # The first is running, and the second is stopped.
         height = back_up(cluster.node_dir(node), tmp_path / f"{node}.backup", None)
         if node == "node-2":
@@ -108,38 +120,42 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
     assert "large-7" in (tmp_path / "recovery" / "recovery.json").read_text()
 
 
-def test_archive_with_bad_input_casts_no_vote_and_can_be_repeated(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    cluster = make_cluster(approving=True)
-    archives = tmp_path / "archives"
-    cluster.decide()
-    cluster.settle()
-    assert archive(cluster, "node-1", cluster.node_dir("node-1") / "archives").code == ExitCode.USAGE
-    archives.mkdir()
-    foreign = archives / "node-1-000000000000.jsonl"
-    foreign.write_text("of another cluster")
-    assert archive(cluster, "node-1", archives).code != 0
-    assert (list(archives.iterdir()), foreign.read_text()) == ([foreign], "of another cluster")
-    foreign.rename(archives / ".node-1.partial")  # A killed command leaves this file.
-    with cluster.client() as client:
-        genuine = client.prepare_checkpoint(client.audit_head().height, node="node-4")
-        forged = client.propose(
-            "governance", "checkpoint", {**genuine, "freed": {"node-4 share": 2**40}}, node="node-4"
-        )
-        wait_for_proposal(client, forged, "node-1")
-        assert archive(cluster, "node-1", archives, "--proposal", forged.id).code != 0
-        with pytest.raises(RemoteError) as refusal:
-            client.vote(forged.id, "approve", node="node-1")
-        assert refusal.value.reason == "GOVERNANCE_REFUSED"
-        assert not client.get_proposal(forged.id).votes
-    proposal = archive(cluster, "node-1", archives, "--proposal", "new").json["proposal_id"]
-    selected = cluster.acp("audit", "archive", str(archives), "--proposal", proposal, "--node", "node-2", "--json")
-    assert selected.json["files"] == [str(archives / "node-2-000000000000.jsonl")]
-    for node in ONLINE:
-        assert archive(cluster, node, archives, "--proposal", proposal).json["proposal_id"] == proposal
-    cluster.kill(*cluster.ids)
+def test_nodes_with_unusable_directories_delete_nothing_and_continue_when_fixed(make_cluster: MakeCluster) -> None:
+    """The voters have no policy, and their operators cast no vote."""
+    cluster = make_cluster(start=False, rules=ARCHIVING_RULES)
+    faults = [cluster.node_dir(node) / "archives" for node in ONLINE]
+    faults[0].touch()
+    for index, content in (1, b"damaged"), (2, gzip.compress(bytes(2**20 - 500), 0)):
+        faults[index].mkdir()
+        faults[index] /= archive_name("earlier", 0, 0)
+        faults[index].write_bytes(content)
+    configure(cluster.node_dir("node-3"), archive_mib=1)
     cluster.start()
+    fill_until(cluster, lambda: archives_in(cluster, "node-4"))
     with cluster.client() as client:
-        until(lambda: all(client.audit_entries(node=node).items[0].sequence for node in cluster.ids), "the nodes prune")
-    cluster.verify()
-    assert cluster.acp("audit", "report", "--json").json["first_entry"] > 0
-    assert len(list(archives.iterdir())) == len(ONLINE)
+
+        def checkpoints() -> list[ProposalInfo]:
+            return [client.get_proposal(item.id) for item in client.list_proposals() if item.action == "governance"]
+
+        until(lambda: any(item.votes for item in checkpoints()), "node-4 has approved its proposal")
+        until(lambda: len(findings(cluster, "approves no checkpoint")) == len(ONLINE), "the doctor names three nodes")
+        (proposal,) = checkpoints()
+        assert (proposal.status, len(proposal.votes)) == (ProposalStatus.OPEN, 1)
+        assert proposal.id not in [item.id for item in client.list_proposals("open")]
+        for attempt in (
+            partial(client.vote, proposal.id, "approve", node="node-1"),
+            partial(client.propose, "governance", "checkpoint", proposal.evidence),
+        ):
+            with pytest.raises(RemoteError) as refusal:
+                attempt()
+            assert refusal.value.reason == "GOVERNANCE_REFUSED"
+        assert all("approves no checkpoint" in cluster.log(node) for node in ONLINE)
+
+        client.close_proposal(proposal.id, node="node-4")
+        cluster.kill("node-4")
+        for fault in faults:
+            fault.unlink()
+        until(lambda: all(client.audit_entries(node=node).items[0].sequence for node in ONLINE), "the nodes prune")
+    assert len({archive.voter for archive in archives_in(cluster) if not archive.first}) == len(cluster.ids)
+    assert not findings(cluster, "approves no checkpoint")
+    assert cluster.acp("audit", "report", "--json").code == 0

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-from tests.support.checkpoints import archive
 from tests.support.pending_calls import new_agent, pending_ids
 from tests.support.real_cluster import Cluster, run_acp, until
 from tests.support.volumes import cluster_on_small_volumes, fill
@@ -59,13 +58,15 @@ ANY_PAYER = Edit(
 def cluster(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Iterator[Cluster]:
     (tmp_path / "policy.toml").write_text(POLICY)
     policy = PolicySettings(PolicyKind.FILE, str(tmp_path / "policy.toml"))
-    rules = replace(DEFAULT_RULES, audit_log_mib=AUDIT_LOG_MIB)
+    rules = replace(DEFAULT_RULES, audit_log_mib=AUDIT_LOG_MIB, checkpoint_interval_ms=1000)
     with (
         inject([ANY_PAYER]) as environment,
         cluster_on_small_volumes(
             tmp_path / "c", VOLUME_MIB, not_run, start=False, rules=rules, policy=policy
         ) as cluster,
     ):
+        for node in cluster.ids:  # A file in place of the directory keeps the nodes from freeing space.
+            (tmp_path / f"archives-{node}").touch()
         faulty = cluster.node_dir(FAULTY)
         command = [*ACP, "node", "run", "--node-dir", str(faulty)]
         cluster.local.children[faulty] = subprocess.Popen(command, env=environment)
@@ -98,7 +99,7 @@ def flood_reviews(cluster: Cluster) -> None:
         except PermitPendingError as pending:
             permits.withdraw(pending.call)
         except PermitUnavailableError as error:
-            if "acp audit archive" in str(error):
+            if "next checkpoint" in str(error):
                 return
     pytest.fail("the agent has no quota")
 
@@ -162,12 +163,9 @@ def test_floods_on_small_volumes_stop_only_their_own_party(cluster: Cluster, tmp
     full = ledger_bytes(cluster)
     assert full < AUDIT_LOG_MIB * 2**20
     fillers = [fill(cluster.node_dir(node), leave_bytes=2**20) for node in CORRECT]
-    proposed = archive(cluster, "node-1", tmp_path / "archives")
-    assert proposed.code == 0, proposed
-    seconded = archive(cluster, "node-2", tmp_path / "archives", "--proposal", proposed.json["proposal_id"])
-    assert seconded.code == 0, seconded
-    assert seconded.json["approved"]  # Two of the three remaining voters are a quorum.
-    until(lambda: ledger_bytes(cluster) < full // 4, "the archive frees the space")
+    for node in CORRECT[:2]:  # Two of the three remaining voters are a quorum.
+        (tmp_path / f"archives-{node}").unlink()
+    until(lambda: ledger_bytes(cluster) < full // 4, "the archives free the space", 120)
     for filler in fillers:
         filler.unlink()
     assert_others_are_served(cluster)

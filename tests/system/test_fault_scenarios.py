@@ -91,7 +91,10 @@ def test_equivocation_proof_against_byzantine_node_verifies(
         cluster.verify()
 
 
-@pytest.mark.parametrize("name", ["cluster-disks-full", "cluster-clock-step", "cluster-recovery", "catch-up-archive"])
+@pytest.mark.parametrize(
+    "name",
+    ["cluster-disks-full", "cluster-clock-step", "cluster-recovery", "catch-up-archive", "process-crash-archive"],
+)
 def test_fault_of_the_whole_cluster_ends_with_every_service_working(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
 ) -> None:

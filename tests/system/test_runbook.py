@@ -45,7 +45,6 @@ def test_operator_guide_commands_deploy_and_maintain_cluster_on_separate_hosts(
     for documented_output in (
         "The decision certificate is valid and AUTHORIZES",
         "The audit log is valid",
-        "is approved. The nodes now delete the archived blocks.",
         "checkpoint  0",
         "Recovery digest:",
     ):

@@ -7,11 +7,13 @@ check is tested against run data with deliberate violations.
 
 from __future__ import annotations
 
+import gzip
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from itertools import combinations, pairwise
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from acp_harness.faults.call_inputs import BUILT_IN_LIMIT
@@ -36,8 +38,18 @@ from replication.schema.records import (
     Signed,
     Tally,
 )
+from replication.storage.archives import DEFAULT_DIRECTORY, Archive, list_archives
 from replication.verify import verify_certificate, verify_export
 from replication.verify.checkpoint import ExportedBlock
+from replication.verify.export import Export
+
+FILLER_TARGET: Final = "archive-filler"
+"""The target of the proposals with which the fault `archive` fills the audit log."""
+
+
+def archives_of(node_dirs: Iterable[Path]) -> list[Archive]:
+    """Return the archives in the default directories of some nodes, oldest first."""
+    return sorted(archive for node_dir in node_dirs for archive in list_archives(node_dir / DEFAULT_DIRECTORY))
 
 
 @dataclass(frozen=True)
@@ -45,6 +57,15 @@ class AuditLogExport:
     """One node's exported audit log, after any archives. All properties are derived from `lines`."""
 
     lines: tuple[bytes, ...] = ()
+
+    @classmethod
+    def after(cls, archives: Iterable[Archive], lines: Sequence[bytes], voter: str) -> AuditLogExport:
+        """Put the archives of the missing blocks before a voter's export. The voter's own copies are preferred."""
+        checkpoint = decode(lines[0].removesuffix(b"\n"), Export).checkpoint if lines else 0
+        needed = (archive for archive in archives if archive.last <= checkpoint)
+        paths = {archive.first: archive.path for archive in sorted(needed, key=lambda archive: archive.voter == voter)}
+        texts = (gzip.decompress(paths[first].read_bytes()) for first in sorted(paths))
+        return cls((*(line for text in texts for line in text.splitlines(keepends=True)), *lines))
 
     @cached_property
     def blocks(self) -> list[ExportedBlock]:
@@ -321,6 +342,8 @@ def check_no_phantom_proposals(run_data: RunData) -> Findings:
     granted = {(call.agent, call.tool) for call in run_data.calls if call.plan is CallPlan.GRANT}
     for name, proposal in run_data.longest.proposals.items():
         if proposal.grant and (proposal.target, proposal.grant.tool) in granted:
+            continue
+        if proposal.checkpoint is not None or proposal.target == FILLER_TARGET:
             continue
         if name in run_data.commanded_proposals or (proposal.call and (proposal.target, proposal.call.tool) in calls):
             continue

@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from acp_harness.bugs import Bug, inject
 from acp_harness.faults.calls import CallPlan
+from acp_harness.faults.checks import archives_of
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import POLL_SECONDS, NodeUnderTest
@@ -42,6 +43,7 @@ from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
+from replication.storage.archives import Archive
 from replication.verify.genesis_file import load_genesis
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
@@ -112,8 +114,6 @@ class ClusterUnderTest:
     sidecar_address: str
     commanded_proposals: set[str] = field(default_factory=set)
     """The IDs of the proposals that faults have made with `acp` commands."""
-    archives: list[Path] = field(default_factory=list)
-    """One archive for each checkpoint that a fault has made, oldest first."""
     began: float = field(default_factory=time.monotonic)
     """The monotonic time at which the workload started."""
     slowdown: float = 1.0
@@ -140,6 +140,10 @@ class ClusterUnderTest:
     @property
     def voters(self) -> tuple[str, ...]:
         return self.epoch.ids
+
+    def archives(self) -> list[Archive]:
+        """Return the archives of all nodes, oldest first."""
+        return archives_of(node.node_dir.path for node in self.nodes.values())
 
     def own_config(self, role: str) -> ClientConfig:
         """Return the configuration of one of the harness's own clients, which is given the current voters."""

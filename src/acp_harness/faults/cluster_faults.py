@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from acp_harness.faults.checks import FILLER_TARGET
 from acp_harness.faults.cluster import ClusterUnderTest, CommandError
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault
@@ -16,6 +18,9 @@ from acp_harness.faults.node_faults import InProcessFault
 from acp_harness.faults.settings import DAY
 from replication.client import AsyncClient
 from replication.errors import RemoteError, ResponseError
+
+ARCHIVE_SECONDS: Final = 60.0
+"""The time limit for filling a share and archiving it, on an idle machine."""
 
 
 def backup_file(cluster: ClusterUnderTest, voter: str) -> Path:
@@ -44,9 +49,10 @@ class LoseCluster(Fault):
 
 
 class Archive(Fault):
-    """Runs `acp audit archive` for the running nodes, which then delete their old blocks.
+    """Makes large proposals until the nodes archive by themselves, and waits until one has deleted its old blocks.
 
-    The checks examine the archive and each node's remaining audit log as one chain.
+    Set the voting rule `audit_log_mib` to about 128, because the proposals must fill a third of a voter's share. The
+    checks examine the archives and each node's remaining audit log as one chain.
     """
 
     target: Literal["all"] = "all"
@@ -54,13 +60,19 @@ class Archive(Fault):
 
     async def inject(self) -> None:
         cluster = self.cluster
-        result = await cluster.acp(
-            "audit", "archive", cluster.directory.with_name("archives"), "--dir", cluster.directory
-        )
-        cluster.commanded_proposals.add(result["proposal_id"])
-        if result["approved"]:
-            cluster.archives.append(Path(result["files"][0]))
-            self.record_effect(f"the voters approved the checkpoint {result['proposal_id']}")
+        earlier = max((archive.last for archive in cluster.archives()), default=0)
+        deadline = time.monotonic() + ARCHIVE_SECONDS * cluster.slowdown
+        async with AsyncClient(cluster.own_config("admin")) as client:
+            while time.monotonic() < deadline:
+                with suppress(RemoteError, ResponseError):  # Other faults may have stopped nodes.
+                    if not any(archive.last > earlier for archive in cluster.archives()):
+                        evidence = {"text": "x" * 60_000}
+                        await client.propose("escalate", FILLER_TARGET, evidence, expiry_ms=1, timeout_seconds=2)
+                        continue
+                    if (oldest := (await client.audit_entries(timeout_seconds=2)).items[0]).height > earlier + 1:
+                        self.record_effect(f"a node deleted the archived blocks before block {oldest.height}")
+                        return
+                await asyncio.sleep(0.2)
 
 
 class ClockStep(InProcessFault):

@@ -26,6 +26,7 @@ from acp_harness.faults.workload import Workload, decision_times
 from agent_consensus import PermitClient
 from replication.client import AsyncClient, merge
 from replication.errors import RemoteError, ResponseError, VerificationError
+from replication.schema.records import AuditEventType
 
 TICK_SECONDS: Final = 0.1
 SURVEY_SECONDS: Final = 3.0
@@ -207,21 +208,24 @@ async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], exp
     exports: dict[str, AuditLogExport] = {}
     missing: dict[str, str] = {}
     certificates: dict[tuple[str, str], str] = {}
-    archived = AuditLogExport(tuple(line for file in cluster.archives for line in file.read_bytes().splitlines(True)))
     export_dir.mkdir(exist_ok=True)
     # Without a genesis file the client does not verify responses, which leaves verification to the checks.
     async with AsyncClient(replace(cluster.own_config("viewer"), genesis=None), rounds=2) as client:
         for voter in voters:
             try:
                 lines = client.export_chain(node=voter, timeout_seconds=EXPORT_SECONDS)
-                export = AuditLogExport((*archived.lines, *[f"{line}\n".encode() async for line in lines]))
+                rest = [f"{line}\n".encode() async for line in lines]
+                export = await asyncio.to_thread(AuditLogExport.after, cluster.archives(), rest, voter)
                 await asyncio.to_thread((export_dir / f"{voter}.jsonl").write_bytes, b"".join(export.lines))
                 export.headers  # noqa: B018  # Parse the export now to detect malformed lines.
                 exports[voter] = export
             except (RemoteError, ResponseError, ValueError, VerificationError) as error:
                 missing[voter] = f"{type(error).__name__}: {error}"
         longest = max(exports.values(), key=lambda export: len(export.blocks), default=AuditLogExport())
-        decided = [name for name in longest.decisions if name not in archived.proposals]
+        archived = max((archive.last for archive in cluster.archives()), default=0)
+        remaining = (entry for block in longest.blocks[archived + 1 :] for entry in block.entries)
+        proposed = {entry.proposal_id for entry in remaining if entry.event_type == AuditEventType.PROPOSE}
+        decided = [name for name in longest.decisions if name in proposed]
         for index, name in enumerate(decided[:: max(len(decided) // CERTIFICATES, 1)]):
             node = sorted(exports)[index % len(exports)]
             try:

@@ -14,11 +14,13 @@ from acp_harness.faults.control import STATEMENTS_FILE, ArmedFault, FaultControl
 from acp_harness.simulation.checkers import own_statement
 from replication._util.codec import decode, encode
 from replication.node.core import Core
+from replication.node.core.local_voter import ARCHIVED_REASON
 from replication.node.rpc.peer_service import PeerService
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.ordering.messages import Message
 from replication.schema.records import Block, QuorumCertificate
+from replication.storage.archive_directory import ArchiveDirectory
 from replication.storage.database import Store, Write
 
 
@@ -78,11 +80,32 @@ def install_hooks(control: FaultControl) -> None:
     @patch_method(Store, "write")
     def write(store: Store, method: Any, turn: Write) -> None:
         points = ["safety-write"] * ("signed" in turn.hard_state) + ["commit"] * bool(turn.committed)
+        if any(
+            value and ARCHIVED_REASON.encode() in value for name, value in turn.hard_state.items() if "vote" in name
+        ):
+            points.append("checkpoint-vote")
         for point in points:
             control.reach(f"before-{point}")
         method(store, turn)
         for point in points:
             control.reach(f"after-{point}")
+
+    @patch_method(ArchiveDirectory, "append")
+    def append(directory: ArchiveDirectory, method: Any, *arguments: Any) -> None:
+        method(directory, *arguments)
+        control.reach("while-writing-archive")
+
+    @patch_method(ArchiveDirectory, "finish")
+    def finish(directory: ArchiveDirectory, method: Any, *arguments: Any) -> Any:
+        control.reach("before-archive-sync")
+        file = method(directory, *arguments)
+        control.reach("after-archive")
+        return file
+
+    @patch_method(Store, "release_free_pages")
+    def release_free_pages(store: Store, method: Any, count: int) -> Any:
+        control.reach("while-pruning")
+        return method(store, count)
 
     @patch_method(PeerConnections, "fetch_blocks")
     async def fetch(links: PeerConnections, method: Any, peer: str, from_height: int) -> Any:

@@ -241,13 +241,17 @@ class Crash(InProcessFault):
     exits_process = True
     point: Literal[
         "before-safety-write", "after-safety-write", "during-safety-write", "before-commit", "after-commit",
-        "before-send", "while-serving-blocks", "while-catching-up",
+        "before-send", "while-serving-blocks", "while-catching-up", "while-writing-archive", "before-archive-sync",
+        "after-archive", "after-checkpoint-vote", "while-pruning",
     ] = "after-safety-write"  # fmt: skip
     """The code point at which to crash.
 
     `before-safety-write` and `after-safety-write` crash just before or after the node saves its record of the messages
     that it has signed. `during-safety-write` crashes inside the next database transaction, just before the sync.
     `before-commit` and `after-commit` crash just before or after the node saves a committed block.
+
+    The last five points follow each other in an archive: the draft has its first line, the draft is complete, the
+    archive has its name, the node has saved its approval of the checkpoint, and the node has begun to delete blocks.
     """
     occurrence: Annotated[int, Meta(ge=1, le=10_000)] = 1
     """The number of times that the node must reach the crash point before it crashes.

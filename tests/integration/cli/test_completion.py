@@ -77,7 +77,7 @@ def test_completion_in_subprocess_suggests_commands_and_voters(
     [
         ("acp sta", ["status"]),
         ("acp pol", ["policy"]),
-        ("acp audit ", ["log", "verify", "export", "archive", "stream", "report"]),
+        ("acp audit ", ["log", "verify", "export", "stream", "report"]),
         ("acp admin voters re", ["remove", "replace", "reweight"]),
         ("acp admin enroll sign request.json --role e", ["executor", "enforcer"]),
         ("acp vote prop-0001 ", ["approve", "reject", "abstain"]),

@@ -494,7 +494,7 @@ def test_interceptor_without_pinned_key_rejects_only_calls_that_control_the_vote
             allowed = [path for path, roles in ACCESS.items() if role in roles]
             answers = {path: await node.call(same_name, path) for path in allowed}
         rejected = {path.rpartition("/")[2]: answer for path, answer in answers.items() if answer != ("OK", "")}
-        restricted = ("CastVote", "CloseProposal", "PrepareCheckpoint", "ReloadPolicy", "RevokeGrant")
+        restricted = ("CastVote", "CloseProposal", "ReloadPolicy", "RevokeGrant")
         assert rejected == dict.fromkeys(restricted, ("PERMISSION_DENIED", "VOTE_NOT_ALLOWED"))
         assert len(node.calls) == len(allowed) - len(restricted)
 

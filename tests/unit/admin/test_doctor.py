@@ -341,7 +341,7 @@ def test_doctor_reports_a_refusal_even_if_another_node_denies_it(
     [finding] = diagnose_refusals({f"node-{number}": [refusal] * (number < refusing) for number in range(4)}, 3)
     assert finding.severity == severity
     assert all(name in finding.message for name in party.values())
-    assert "acp audit archive" in finding.advice
+    assert "next checkpoint" in finding.advice
 
 
 @pytest.mark.parametrize(

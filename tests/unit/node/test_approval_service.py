@@ -114,7 +114,7 @@ def test_call_ends_with_the_fix_once_too_few_voters_have_room(full_voters: int, 
         quotas.charge(state, account, quotas.room(state, account))
     (status,) = driver.submit(["evil"])
     assert status.decision is decision
-    assert "acp audit archive" in status.reason
+    assert "next checkpoint" in status.reason
 
 
 def test_account_gets_128_slots_and_at_most_three_quarters_of_the_rest() -> None:

@@ -19,16 +19,14 @@ from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
 from replication._util.limits import LOCAL_OPERATOR, MAX_TEXT
-from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, VerificationError
 from replication.ledger import quotas
 from replication.ledger.governance import change_error
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
-from replication.node.core.local_voter import LocalVoter
-from replication.node.runtime.log_keeper import download, require_range
+from replication.node.runtime.log_keeper import download
 from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import Add, ChangeError, Remove, RepairClock, UpdateRules
+from replication.schema.epochs import Add, Remove, RepairClock, UpdateRules
 from replication.storage.checkpoints import prune
 from replication.storage.database import ArchivedError, Store, StoreDamagedError, Write
 from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
@@ -232,13 +230,6 @@ def test_space_is_returned_only_once(builder: LedgerBuilder) -> None:
     for stale in checkpoint, replace(checkpoint, height=builder.height - 1):
         proposal = builder.proposal("governance", "", by="m4", evidence=stale)
         assert change_error(builder.store.state, proposal)
-    with pytest.raises(ChangeError):
-        require_range(builder.store, builder.height)
-    list(prune(builder.store))
-    require_range(builder.store, builder.height)
-    for height in builder.height - 1, builder.height + 1:
-        with pytest.raises(ChangeError):
-            require_range(builder.store, height)
 
 
 def sizes_after(builder: LedgerBuilder, checkpoints: int) -> list[int]:
@@ -325,25 +316,6 @@ def test_checkpoint_proof_is_no_epoch_proof_and_dates_the_archived_verdicts(buil
     assert list(dict.fromkeys(statuses)) == ["archived", "missing"]
     with pytest.raises(VerificationError):
         verify_audit(replace(audit, checkpoint=replace(proof, index=0)), builder.genesis)
-
-
-def test_voter_approves_only_the_checkpoint_that_it_has_archived(builder: LedgerBuilder) -> None:
-    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=True)
-    checkpoint = prepare(builder.store)
-    changes = checkpoint, replace(checkpoint, freed={"m4 share": 2**40})
-    genuine, forged = proposals = [builder.proposal("governance", "", by="m4", evidence=item) for item in changes]
-    voter.committed(builder.block(builder.batch(*proposals)))
-
-    def is_cast(digest: str) -> bool:
-        return voter.cast(digest, VoteValue.APPROVE, "", builder.now_ms) is None
-
-    voter.policy_voted(genuine.digest, VoteValue.APPROVE, "approves everything", builder.now_ms)
-    assert voter.ballot() is None
-    voter.archived = checkpoint
-    voter.begin_epoch()
-    assert not is_cast(genuine.digest)
-    voter.archived = checkpoint
-    assert (is_cast(forged.digest), is_cast(genuine.digest)) == (False, True)
 
 
 def changed_copies(lines: list[bytes]) -> Iterator[list[bytes]]:

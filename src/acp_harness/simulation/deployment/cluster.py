@@ -45,6 +45,7 @@ from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
 from replication.policy.engine import PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.epochs import UpdateRules
 from replication.schema.records import (
     Approval,
     Device,
@@ -116,6 +117,10 @@ TIMING: Final = TimingSettings(idle_timeout_ms=2_000)
 """Slow heartbeats, which would otherwise be most of a run's work."""
 
 RESTART_SECONDS: Final = 2.0
+
+ARCHIVE_INTERVAL_MS: Final = 1_000
+ARCHIVE_ROUNDS: Final = 400
+"""The number of proposals and of seconds after which the nodes must have archived."""
 
 
 def faulty_policy(question: PolicyInput) -> str:
@@ -319,8 +324,24 @@ class Cluster:
         return output.getvalue()
 
     def archive(self) -> None:
-        """Let the operators of the running voters archive the audit log."""
-        self.acp("audit", "archive", self.home("archives"), "--dir", self.directory)
+        """Fill a share with large proposals until the running nodes have archived and deleted all earlier blocks."""
+        height = max(self.chain)
+        if self.rules.checkpoint_interval_ms != ARCHIVE_INTERVAL_MS:
+            self.rules = replace(self.rules, checkpoint_interval_ms=ARCHIVE_INTERVAL_MS)
+            self.humans.finish(self.govern(UpdateRules(self.rules)))
+        for _ in range(ARCHIVE_ROUNDS):
+            drivers = {voter: driver for voter in self.correct if (driver := self.nodes[voter].driver)}
+            if all(driver._store.base.height >= height for driver in drivers.values()):
+                return
+            voter, driver = next(iter(drivers.items()))
+            state = driver.core.application.state
+            if state.checkpoint_due or state.checkpoint_deadline_ms:
+                self.humans.block(1)
+                continue
+            with suppress(RemoteError):  # The run may kill the node.
+                evidence = {"text": "x" * 60_000}
+                self.humans.finish(self.operators.propose("escalate", "filler", evidence, expiry_ms=1, node=voter))
+        self.engine.violate("archive", f"the nodes did not archive block {height}")
 
     async def govern(self, change: object, target: str = "") -> bool:
         """Propose a governance change on a local socket, vote for it, and return whether it was approved."""

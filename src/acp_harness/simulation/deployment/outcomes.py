@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -42,6 +43,8 @@ from replication.errors import ConflictError, ReplicationError
 from replication.gate.gate import GateResult
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import DEVICE_REQUEST_TTL_MS, RequestStop
+from replication.storage.archives import DEFAULT_DIRECTORY, find_gaps, list_archives
+from replication.verify import verify_export
 
 DEADLINE_SECONDS: Final = 60
 """The time in which an outcome must work after the faults have ended, or after a remedy."""
@@ -57,7 +60,10 @@ class Outcomes:
         self._engine = cluster.engine
         self._agents = agents
         self._remote_operator = AsyncClient(cluster.enroll(Role.OPERATOR, operator))
-        self._remedies = {"acp admin repair-clock": self._repair_clock, "acp audit archive": cluster.archive}
+        self._remedies = {
+            "acp admin repair-clock": self._repair_clock,
+            "wait for the next checkpoint": self._wait_for_checkpoint,
+        }
 
     def check(self, *, may_need_remedy: bool) -> None:
         """Check that everything works, or else that the doctor names a remedy after which everything works."""
@@ -75,6 +81,24 @@ class Outcomes:
                 self._remedies[command]()
             if broken := self._broken(f"second-{ACCOMPLICE}"):
                 self._engine.violate("recovery", f"these fail after the remedies {named}: {broken}")
+
+    def _wait_for_checkpoint(self) -> None:
+        """Let the time between two checkpoints pass at once. Nobody runs a command."""
+        for process in self._cluster.processes:
+            process.clock_error_ms += self._cluster.rules.checkpoint_interval_ms
+        self._cluster.humans.block(RETRY_SECONDS)
+
+    def check_archives(self) -> None:
+        """Check that the archives of the correct voters have every deleted block, and verify as one chain."""
+        nodes = [self._cluster.nodes[voter] for voter in self._cluster.correct]
+        archives = sorted(archive for node in nodes for archive in list_archives(node.directory / DEFAULT_DIRECTORY))
+        deleted = max(node.driver._store.base.height for node in nodes if node.driver)
+        if gaps := find_gaps(archives, deleted):
+            self._engine.violate("archive", f"no correct voter has an archive of the deleted blocks {gaps}")
+        elif archives:
+            self._engine.fired["archive: the chain was verified"] += 1
+            texts = (gzip.decompress(archive.path.read_bytes()) for archive in archives)
+            verify_export((line for text in texts for line in text.splitlines(keepends=True)), self._cluster.genesis)
 
     async def check_logs(self) -> None:
         operators = self._cluster.operators

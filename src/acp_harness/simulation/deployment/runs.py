@@ -109,7 +109,7 @@ def _fill_volumes(cluster: Cluster, agents: Agents) -> None:
 
 
 def _archive(cluster: Cluster, agents: Agents) -> None:
-    """Archive twice during tool calls. One node misses the first archive, and one is killed while it prunes."""
+    """Let the nodes archive during tool calls. One misses the first archives, and one is killed while it prunes."""
     absent = cluster.nodes[cluster.rng.choice(VOTERS)]
     absent.kill()
     cluster.humans.block(limits.SETTLE_SECONDS)
@@ -122,7 +122,7 @@ def _archive(cluster: Cluster, agents: Agents) -> None:
     absent.start()
     agents.work(2 * WORK_SECONDS)
     cluster.humans.block(WORK_SECONDS)
-    pruning = cluster.nodes[VOTERS[-1]]  # The command does not need the last vote.
+    pruning = cluster.nodes[VOTERS[-1]]
     with patch.object(checkpoints, "prune", partial(_prune_until_killed, checkpoints.prune, cluster, pruning)):
         cluster.archive()
         cluster.humans.block(WORK_SECONDS / 2)
@@ -136,12 +136,12 @@ def _archive(cluster: Cluster, agents: Agents) -> None:
 
 
 def _prune_until_killed(
-    prune: Callable[[Store], Iterator[Any]], cluster: Cluster, node: NodeHost, store: Store
+    prune: Callable[[Store, int], Iterator[Any]], cluster: Cluster, node: NodeHost, store: Store, until: int
 ) -> Iterator[Any]:
     """Run the steps of pruning, and kill `node` after a random step that changes its database, or at the end."""
     base = store.base
-    is_victim = current_process() is node.process
-    for step in prune(store):
+    is_victim = current_process() is node.process and until > base.height
+    for step in prune(store, until):
         yield step
         if is_victim and store.base != base and cluster.rng.random() < 0.5:
             cluster.engine.fired["crash: while pruning"] += 1
@@ -323,6 +323,7 @@ def _direct(cluster: Cluster, plan: Plan) -> None:
     outcomes.check(may_need_remedy=plan.may_need_remedy)
     agents.sidecar.process.finish(agents.retry_all())
     cluster.humans.finish(outcomes.check_logs())
+    outcomes.check_archives()
 
 
 def _shut_down(cluster: Cluster) -> None:

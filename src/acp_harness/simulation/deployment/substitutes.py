@@ -41,6 +41,7 @@ from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
 from replication.policy.worker_main import Loaded, PolicySource
+from replication.storage import archive_directory
 
 _Substitute = tuple[object, str, Any]
 
@@ -162,6 +163,7 @@ def _disks(volumes: Mapping[str, SimulatedVolume]) -> Iterator[_Substitute]:
         return database
 
     yield shutil, "disk_usage", disk_usage
+    yield archive_directory, "is_same_volume", lambda *_: False  # A simulated volume has only the node's data.
     yield sqlite3, "connect", open_database
     # File times are real, and many simulated changes can fall into one tick of the real clock.
     yield gate, "file_version", lambda path: Path(path).read_bytes() if Path(path).exists() else None

@@ -70,6 +70,8 @@ MAX_REQUEST_IDS: Final = 16
 PURGE_INTERVAL_MS: Final = 10_000
 """The interval, in block time, between purges of obsolete early votes."""
 
+ARCHIVED_REASON: Final = "archived and verified"
+
 AUTOMATIC_CHECKPOINTS: Final = (
     "Only the nodes propose and vote on checkpoints, after they have archived the blocks. See `acp doctor`."
 )
@@ -242,7 +244,7 @@ class LocalVoter:
             if item.proposal.checkpoint is not None:
                 if item.proposal.checkpoint == self.archived:
                     voted_ms = max(self._application.state.time_ms, tracked.created_ms)
-                    self._record_vote(Vote(digest, VoteValue.APPROVE.value, "archived and verified", 0, voted_ms))
+                    self._record_vote(Vote(digest, VoteValue.APPROVE.value, ARCHIVED_REASON, 0, voted_ms))
                 continue
             if item.proposal.call is not None:
                 choice = self._vote_on_call(item, item.proposal.call, tracked)
