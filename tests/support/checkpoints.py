@@ -10,7 +10,7 @@ from dataclasses import replace
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, until
 
-from acp_harness.faults.checks import FILLER_TARGET, archives_of
+from acp_harness.faults.cluster import FILLER_TARGET, archives_of
 from acp_harness.simulation.signatures import FastKey
 from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.errors import RemoteError

@@ -13,11 +13,11 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from itertools import combinations, pairwise
-from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from acp_harness.faults.call_inputs import BUILT_IN_LIMIT
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
+from acp_harness.faults.cluster import FILLER_TARGET
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
@@ -38,18 +38,10 @@ from replication.schema.records import (
     Signed,
     Tally,
 )
-from replication.storage.archives import DEFAULT_DIRECTORY, Archive, list_archives
+from replication.storage.archives import Archive
 from replication.verify import verify_certificate, verify_export
 from replication.verify.checkpoint import ExportedBlock
 from replication.verify.export import Export
-
-FILLER_TARGET: Final = "archive-filler"
-"""The target of the proposals with which the fault `archive` fills the audit log."""
-
-
-def archives_of(node_dirs: Iterable[Path]) -> list[Archive]:
-    """Return the archives in the default directories of some nodes, oldest first."""
-    return sorted(archive for node_dir in node_dirs for archive in list_archives(node_dir / DEFAULT_DIRECTORY))
 
 
 @dataclass(frozen=True)

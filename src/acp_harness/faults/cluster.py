@@ -9,7 +9,7 @@ import shutil
 import signal
 import time
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -20,7 +20,6 @@ from msgspec import Struct
 
 from acp_harness.bugs import Bug, inject
 from acp_harness.faults.calls import CallPlan
-from acp_harness.faults.checks import archives_of
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import POLL_SECONDS, NodeUnderTest
@@ -43,7 +42,7 @@ from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
-from replication.storage.archives import Archive
+from replication.storage.archives import DEFAULT_DIRECTORY, Archive, list_archives
 from replication.verify.genesis_file import load_genesis
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
@@ -67,6 +66,14 @@ COMMAND_SECONDS: Final = 60.0
 DOCTOR_FINDINGS_EXIT: Final = 4
 
 RULES: Final = ClusterRules(default_window_ms=0, max_active_proposals=1_000)
+
+FILLER_TARGET: Final = "archive-filler"
+"""The target of the proposals with which the fault `archive` fills the audit log."""
+
+
+def archives_of(node_dirs: Iterable[Path]) -> list[Archive]:
+    """Return the archives in the default directories of some nodes, oldest first."""
+    return sorted(archive for node_dir in node_dirs for archive in list_archives(node_dir / DEFAULT_DIRECTORY))
 
 
 class Sample(Struct, frozen=True):

@@ -10,8 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from acp_harness.faults.checks import FILLER_TARGET
-from acp_harness.faults.cluster import ClusterUnderTest, CommandError
+from acp_harness.faults.cluster import FILLER_TARGET, ClusterUnderTest, CommandError
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault
 from acp_harness.faults.node_faults import InProcessFault

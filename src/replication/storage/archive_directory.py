@@ -223,7 +223,7 @@ class ArchiveDirectory:
 
 
 def days_until_full(archives: list[Contents], room_bytes: int, now_ms: int) -> int | None:
-    """Return the days after which the next archive no longer fits, or None without recent archives.
+    """Return a low estimate of the days until the next archive no longer fits, or None without archives.
 
     `archives` are in the order of their blocks. They cover a time span, and the node still has the later blocks. A
     checkpoint covers half of the blocks, so a longer time since the span shows that the rate has fallen.

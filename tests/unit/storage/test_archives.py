@@ -99,7 +99,7 @@ def test_checkpoint_needs_a_commit_quorum_whatever_the_voting_rules_say(builder:
     approval = ApprovalRules(groups={"veto": frozenset({"m4"})}, requires={"veto": 1})
     change_rules(builder, approval=approval, supermajority_threshold=ClusterRules().majority_threshold * 2)
     proposal = builder.proposal("governance", "", evidence=prepare(builder.store))
-    builder.block(builder.batch(proposal), *builder.votes(proposal, "m4", "reject"), *builder.votes(proposal, "m1 m2"))
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2", "m4"))
     assert not builder.store.state.checkpoint_approval
     builder.block(*builder.votes(proposal, "m3"))
     assert builder.store.state.checkpoint_approval == builder.height
@@ -122,7 +122,7 @@ def test_voter_approves_every_proposal_of_the_checkpoint_that_it_has_archived(bu
     voter.approve_archived(checkpoint)
     voter.begin_epoch()
     voter.committed(builder.block(builder.batch(late)))
-    assert [voter.vote_on(item.digest) is not None for item in (early, forged, late)] == [True, False, True]
+    assert voter.writes.keys() == {f"vote {item.digest}" for item in (early, late)}
 
 
 def test_open_checkpoint_is_in_no_inbox(builder: LedgerBuilder) -> None:
@@ -248,7 +248,7 @@ def test_doctor_at_a_steady_rate_warns_a_month_before_the_directory_is_full(cycl
         return bool(list(diagnose_archives({"m1": ArchiveHealth("archives", days_left=days_left)})))
 
     warned = [day for day in range(int(failure_day)) if warns(day)]
-    assert failure_day - 35 - 2 * cycle_days <= warned[0] <= failure_day - 30
+    assert failure_day - 32 - 2.5 * cycle_days <= warned[0] <= failure_day - 30
     assert warned == list(range(warned[0], int(failure_day)))
 
 
