@@ -4,25 +4,35 @@
 
 The history is older than the ledger remembers, and the same number of decisions follows it in both cases. Times are
 CPU time. The last lines show the size of a decision certificate after 1 and after 100 checkpoints.
+
+The first lines show what each kind of entry adds to a compressed archive. Every signed record gets a block of its own,
+as in a quiet cluster, and a reviewed call has 1 KB of random words as arguments.
 """
 
 from __future__ import annotations
 
+import gzip
+import random
 import time
 from collections.abc import Callable
 from unittest.mock import patch
 
+from msgspec import Raw
 from tests.support.checkpoints import archive_all, prepare
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
+from replication._util.codec import encode
 from replication.admin.hosts.backups import _stored_lines
+from replication.ledger import quotas
 from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.schema.records import Proposal, Revoke, VerdictRoot
 from replication.storage.checkpoints import prune
 from replication.storage.database import Store
 from replication.verify import verify_certificate, verify_export
 
 HISTORIES = (512, 4096)
 REMAINING = 100
+SAMPLES = 100
 
 
 def cpu_ms(work: Callable[[], object]) -> float:
@@ -38,6 +48,40 @@ def describe(builder: LedgerBuilder) -> str:
     return (
         f"database {len(connection.serialize()) // 1000:,} KB, restart {restart:.0f} ms, "
         f"backup {sum(map(len, _stored_lines(builder.store))) // 1000:,} KB, verification {verification:,.0f} ms"
+    )
+
+
+def decide_slowly(builder: LedgerBuilder, proposal: Proposal) -> None:
+    builder.block(builder.batch(proposal))
+    for ballot in builder.votes(proposal, approve="m1 m2 m3", reason="checked with the customer"):
+        builder.block(ballot)
+
+
+def add_root(builder: LedgerBuilder, rng: random.Random) -> None:
+    builder.block(builder.sign("m1", VerdictRoot, first=1000 * builder.height, size=1000, root=rng.randbytes(32).hex()))
+
+
+def add_review(builder: LedgerBuilder, rng: random.Random) -> None:
+    words = " ".join("".join(rng.choices("etaoinshrdlu", k=7)) for _ in range(125))
+    decide_slowly(builder, builder.pending_call(builder.request(arguments=Raw(encode({"text": words})))))
+
+
+def add_revoked_grant(builder: LedgerBuilder, _rng: random.Random) -> None:
+    decide_slowly(builder, builder.grant())
+    builder.block(builder.sign("m1", Revoke, proposal_id=f"prop-{builder.store.state.proposals:04d}"))
+
+
+def measure_size(title: str, add: Callable[[LedgerBuilder, random.Random], None]) -> None:
+    builder = LedgerBuilder(key=real_key)
+    rng = random.Random(0)
+    for _ in range(SAMPLES):
+        add(builder, rng)
+    charged = sum(quotas.usage(builder.store.state).values())
+    builder.block(after_ms=DAY_MS)
+    archived, repeated = (len(gzip.compress(b"".join(lines), 6)) for lines in (archive_all(builder), builder.export()))
+    print(
+        f"{title}: {charged // SAMPLES:,} bytes charged, {archived // SAMPLES:,} in its archive, "
+        f"{repeated // SAMPLES:,} in each further archive of the next {REMEMBERED_DAYS} days"
     )
 
 
@@ -71,6 +115,9 @@ def measure_certificate(checkpoints: int) -> None:
 
 if __name__ == "__main__":
     with patch("replication.schema.genesis.check_ca"):  # The builder's genesis file has no certificate authority.
+        measure_size("A verdict root", add_root)
+        measure_size("A reviewed call", add_review)
+        measure_size("A grant with its revocation", add_revoked_grant)
         for length in HISTORIES:
             measure(length)
         for count in 1, 100:

@@ -36,6 +36,7 @@ from tests.support.fleet_load import (
 
 from replication.api.messages import ListSeenAgentsRequest, ProbePermitRequest
 from replication.ledger.quotas import Part, nominal_size
+from replication.ledger.state import REMEMBERED_DAYS
 from replication.node.setup.config import NodeConfig, read_config
 from replication.node.setup.memory import MemorySizes
 from replication.schema.voting_rules import ClusterRules
@@ -48,6 +49,9 @@ SECONDS_BETWEEN_CALLS = 10
 """The pace of each agent that the sizing table assumes, around the clock."""
 
 FLEET_SIZES = (100, 1_000, 10_000)
+KEPT_BYTES_PER_CALL = 30
+"""What stays charged after a checkpoint. One call in 100 causes a review or a grant, which leaves 3 KB."""
+
 MAX_NODE_LOAD = 0.5
 """The part of a core to plan for. A node runs on one core, and needs the rest for bursts, archives and catching up."""
 
@@ -99,11 +103,6 @@ class Meter:
         for name, usage in self.fleet.usage().items():
             seconds[name.partition("-")[0]].append(usage.cpu_seconds)
         return {"node": mean(seconds["node"]), "policy": mean(seconds["policy"]), "sidecar": sum(seconds["sidecar"])}
-
-    async def archive(self) -> float:
-        """Archive the audit log, and return the bytes that stay charged."""
-        await asyncio.to_thread(self.fleet.archive)
-        return (await self.read())["audit_log_share"]
 
     @asynccontextmanager
     async def measuring(self) -> AsyncIterator[Cost]:
@@ -191,13 +190,11 @@ class Sizing:
     """A linear extrapolation from the measured cost of the mix.
 
     Attributes:
-        kept_fraction: The part of the audit log's charge that an archive leaves for `max_limit_window_days`.
         agent_bytes: The space of an agent with one finished conversation in a node's cache of transcripts.
     """
 
     cost: Cost
     idle_cores: float
-    kept_fraction: float
     agent_bytes: int
     config: NodeConfig
     rules: ClusterRules
@@ -206,9 +203,9 @@ class Sizing:
         return self.cost.per_call(resource) * agents / SECONDS_BETWEEN_CALLS
 
     def audit_log_mib(self, agents: int) -> float:
-        """Return the size with which the shares are three quarters full before each daily archive."""
-        days = 1 + self.kept_fraction * self.rules.max_limit_window_days
-        return self.per_second("audit_log_share", agents) * 86_400 * days / (0.75 * nominal_size(1, 1, Part.SHARE))
+        """Return the size of which the kept records and the calls of two hours fill a third of the shares."""
+        kept = KEPT_BYTES_PER_CALL * agents / SECONDS_BETWEEN_CALLS * 86_400 * (REMEMBERED_DAYS + 1)
+        return 3 * (kept + self.per_second("audit_log_share", agents) * 7_200) / nominal_size(1, 1, Part.SHARE)
 
     def cached_agents(self, memory_mib: int) -> int:
         return MemorySizes.of(replace(self.config, memory_mib=memory_mib)).transcript_bytes // self.agent_bytes
@@ -222,7 +219,7 @@ class Sizing:
             "Cores for all sidecars": f"{self.per_second('sidecar', agents):.2f}",
             "`memory_mib`": f"{memory_mib:,}",
             "`permits.max_log_mib` for one day": f"{self.per_second('verdict_log', agents) * 86_400 / 2**20:,.0f}",
-            "`audit_log_mib` with a daily archive": f"{self.audit_log_mib(agents):,.0f}",
+            "`audit_log_mib`": f"{self.audit_log_mib(agents):,.0f}",
         }
 
     def print_tables(self) -> None:
@@ -249,11 +246,8 @@ async def benchmark(directory: Path, agents: int, rounds: int, calls: int) -> No
             print(f"Idle: {many.memory()}. A node uses {many.idle['node']:.3f} cores.", flush=True)
             for to_end in True, False:
                 await asyncio.gather(*(meter.advance(CONVERSATION_CALLS, to_end=to_end) for meter in (many, one)))
-            kept_before, _ = await asyncio.gather(many.archive(), one.archive())
             mix, alone = await compare(many, one, rounds, calls)
         print(f"After {mix.calls:,} calls at {mix.calls / mix.seconds:.0f} per second: {many.memory()}.")
-        kept_fraction = (await many.archive() - kept_before) / mix.totals["audit_log_share"]
-        print(f"An archive leaves {kept_fraction:.0%} of their charge in the audit log.")
 
         print_header("Measured, per call", "Node", "Policy", "Sidecar", "Verdict log", "Audit log")
         print_cost("One agent", alone)
@@ -270,7 +264,7 @@ async def benchmark(directory: Path, agents: int, rounds: int, calls: int) -> No
 
         config = read_config(fleet.cluster.node_dir("node-1") / "config.toml")
         rules = fleet.cluster.genesis.epoch.rules
-        Sizing(mix, many.idle["node"], kept_fraction, many.load.agent_bytes(), config, rules).print_tables()
+        Sizing(mix, many.idle["node"], many.load.agent_bytes(), config, rules).print_tables()
 
 
 def main() -> None:

@@ -85,8 +85,9 @@ def fill_until(cluster: Cluster, condition: Callable[[], object], node: str = "n
     with cluster.client() as client:
 
         def fill() -> object:
-            with suppress(RemoteError):  # The share can be full for a moment.
-                client.propose("escalate", FILLER_TARGET, {"text": "x" * 60_000}, expiry_ms=1, node=node)
+            # A release leaves nothing in force, even if a policy approves it. The share can be full for a moment.
+            with suppress(RemoteError):
+                client.propose("release", FILLER_TARGET, {"text": "x" * 60_000}, expiry_ms=1, node=node)
             return condition()
 
         until(fill, "the large proposals have had their effect", seconds)

@@ -66,7 +66,7 @@ class Archive(Fault):
                 with suppress(RemoteError, ResponseError):  # Other faults may have stopped nodes.
                     if not any(archive.last > earlier for archive in cluster.archives()):
                         evidence = {"text": "x" * 60_000}
-                        await client.propose("escalate", FILLER_TARGET, evidence, expiry_ms=1, timeout_seconds=2)
+                        await client.propose("release", FILLER_TARGET, evidence, expiry_ms=1, timeout_seconds=2)
                         continue
                     if (oldest := (await client.audit_entries(timeout_seconds=2)).items[0]).height > earlier + 1:
                         self.record_effect(f"a node deleted the archived blocks before block {oldest.height}")

@@ -89,7 +89,7 @@ class ClusterRules:
     groups of a voter's reserve has as many slots again, and tool calls have their own. `acp` sets this key to 2,000
     when it creates a cluster.
     """
-    audit_log_mib: int = 4096
+    audit_log_mib: int = 3072
     """The total size of each node's audit log in MiB, which is divided into a share and a reserve for each voter.
 
     The nodes free space by archiving. A cluster of n voters needs at least 2 * n * n MiB.

@@ -91,15 +91,16 @@ class LogKeeper:
         try:
             while True:
                 state = self._store.state
+                now = time.monotonic()
                 if state.checkpoint_approval != applied:
                     applied = state.checkpoint_approval
                     await self._prune()
                     survey_at = retry_at = 0.0
-                elif state.checkpoint_due not in (0, self._archived_height) and time.monotonic() >= retry_at:
-                    started = time.monotonic()
+                # A node that starts from a checkpoint replays the blocks in which that checkpoint was still due.
+                elif state.checkpoint_due > max(self._store.base.height, self._archived_height) and now >= retry_at:
                     await self._approve(state.checkpoint_due)
-                    retry_at = time.monotonic() + max(SURVEY_SECONDS, RETRY_FACTOR * (time.monotonic() - started))
-                elif time.monotonic() >= survey_at:
+                    retry_at = time.monotonic() + max(SURVEY_SECONDS, RETRY_FACTOR * (time.monotonic() - now))
+                elif now >= survey_at:
                     await self._survey()
                     survey_at = time.monotonic() + SURVEY_SECONDS
                 else:
@@ -143,8 +144,9 @@ class LogKeeper:
             if isinstance(error, StorageError):
                 raise
             self._failure = str(error)
+        is_written = not self._failure
         await self._survey()
-        return not self._failure
+        return is_written
 
     async def _write_archive(self, height: int) -> Path:
         archives = self._archives

@@ -122,7 +122,7 @@ class PermitSettings:
     """
     retention_days: int = 30
     """How long the node keeps its verdicts, in days (1 to 36,500)."""
-    max_log_mib: int = 3072
+    max_log_mib: int = 2048
     """The size limit of the verdict log, in MiB (16 to 16,777,216).
 
     The log stays smaller if the audit log may need the space. A full log drops the oldest verdicts of the largest
@@ -260,7 +260,7 @@ class NodeConfig:
 
     The node creates the directory. Give each node its own. The key can also be at the top of the settings file.
     """
-    archive_mib: int = 2048
+    archive_mib: int = 4096
     """The size limit of the archives in `archive_dir`, in MiB.
 
     A node whose directory is full approves no checkpoint. The key can also be at the top of the settings file.
