@@ -302,7 +302,7 @@ def cancellation_label(proposal: ProposalInfo) -> str:
     tally = proposal.tally
     if tally is not None and tally.blocked_by:
         return f"closed by {tally.blocked_by}"
-    labels = {TallyCause.WITHDRAWN: "withdrawn", TallyCause.GRANT_ENDED: "canceled"}
+    labels = {TallyCause.WITHDRAWN: "withdrawn", TallyCause.GRANT_ENDED: "canceled", TallyCause.LIMIT: "canceled"}
     return "" if tally is None else labels.get(tally.cause, "")
 
 
