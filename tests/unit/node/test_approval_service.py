@@ -97,6 +97,10 @@ def test_call_does_not_wait_behind_the_backlog_of_another_account() -> None:
 
 def test_account_that_has_used_its_share_of_the_audit_log_is_refused_alone() -> None:
     driver = LedgerDriver(ClusterRules(audit_log_mib=32))
+    state = driver.builder.store.state
+    for voter in state.epoch.ids:
+        account = quotas.path(voter, quotas.Part.SHARE, "gateway", "evil")
+        quotas.charge(state, account, quotas.room(state, account) - 500_000)
     large = Raw(encode({"text": "x" * 60_000}))
     *_, last, other = driver.submit([*(f"evil/{number}" for number in range(16)), "good"], arguments=large)
     assert (last.decision, last.proposal_id) == (Decision.PENDING, "")
