@@ -17,9 +17,11 @@ import pytest
 from tests.support import mcp_server
 from tests.support.acp_processes import AcpProcess
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
-from tests.support.permits import RULES, RunningSidecar, approvers_decide, bank_cluster, running_sidecar
+from tests.support.permits import RULES, RunningSidecar, approvers_decide, bank_cluster, fill_slots, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
+from tests.support.sidecar import ask
 
+from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES, declaration_digest
 from agent_consensus.integrations._mcp import OUTCOME_KEY
 from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES, declaration_of
@@ -191,6 +193,20 @@ def test_proxy_returns_the_reason_for_a_denial_to_the_model(cluster: Cluster, st
     request_id = proxy.start_waiting()
     approvers_decide(cluster, proxy.agent, "reject")
     assert "denied in review, I looked at it" in proxy.response(request_id)["result"]["content"][0]["text"]
+
+
+@pytest.mark.slow
+def test_proxy_and_hook_without_a_slot_tell_the_model_to_retry(
+    sidecar: RunningSidecar, start_proxy: StartProxy
+) -> None:
+    proxy = start_proxy("--wait", "600")
+    token = sidecar.token(proxy.agent)
+    fill_slots(PermitClient(sidecar.address, token), proxy.agent)
+    refused = proxy.request("tools/call", name="pay", arguments=RISKY)
+    assert (outcome(refused), proxy.call(SMALL)) == ("denied", "ran")
+    event = {"hook_event_name": "PreToolUse", "session_id": "s", "tool_name": "pay", "tool_input": RISKY, "cwd": "/"}
+    hook = ask(sidecar.address, "/v1/hooks/claude-code", event, token=token)
+    assert all("retry later" in str(result) for result in (refused, hook.json))
 
 
 def test_proxy_keeps_approval_after_timeout_and_withdraws_canceled_call(

@@ -120,6 +120,13 @@ def test_middleware_judges_converted_values_and_returns_denial_reason_to_model(b
 
 
 @pytest.mark.parametrize("style", STYLES)
+def test_call_without_a_slot_tells_the_model_and_the_run_continues(bank: Cluster, crowded: str, style: str) -> None:
+    run = Run(bank, crowded, 2000, 900)
+    refusal, _ = (message.content for message in run.step(style)["messages"] if message.type == "tool")
+    assert ("retry later" in refusal, run.paid) == (True, [900])
+
+
+@pytest.mark.parametrize("style", STYLES)
 def test_paused_run_after_restart_executes_call_once_and_only_after_approval(bank: Cluster, style: str) -> None:
     run = Run(bank, f"paused-{style}", 2000)
     [first] = run.step(style)["__interrupt__"]

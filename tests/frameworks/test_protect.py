@@ -211,3 +211,13 @@ def test_protect_with_ineffective_option_raises_caller_error(
 ) -> None:
     with pytest.raises(CallerError):
         protect(permits, "agent-7", **options)(world.delete)
+
+
+def test_protect_without_a_slot_raises_a_denial_instead_of_waiting(permits: PermitClient, crowded: str) -> None:
+    @protect(permits, crowded)
+    def pay(amount: int) -> int:
+        return amount
+
+    with pytest.raises(ReviewExpiredError):
+        pay(2000)
+    assert pay(900) == 900

@@ -15,6 +15,7 @@ export function describe(error: unknown): object {
   return {
     ...(error as object),
     error: (error as Error).name,
+    message: (error as Error).message,
     code: error instanceof ReplicationError ? error.code : "",
     reasons: error instanceof PermitError ? error.reasons : {},
   };
