@@ -121,7 +121,8 @@ def test_middleware_judges_converted_values_and_returns_denial_reason_to_model(b
 
 @pytest.mark.parametrize("style", STYLES)
 def test_call_without_a_slot_tells_the_model_and_the_run_continues(bank: Cluster, crowded: str, style: str) -> None:
-    run = Run(bank, crowded, 2000, 900)
+    run = Run(bank, "", 2000, 900)
+    run.agent = crowded
     refusal, _ = (message.content for message in run.step(style)["messages"] if message.type == "tool")
     assert ("retry later" in refusal, run.paid) == (True, [900])
 
