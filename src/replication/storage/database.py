@@ -736,7 +736,10 @@ class Store:
     def require_block(self, height: int) -> None:
         """Raise `ArchivedError` if the store no longer has the whole block at a height above 0."""
         if 0 < height <= self.base.height:
-            raise ArchivedError(f"Block {height} is archived. The node has the blocks after {self.base.height}.")
+            raise ArchivedError(
+                f"Block {height} is archived. The node has the blocks after {self.base.height}. If a new checkpoint "
+                "interrupted the command, run it again."
+            )
 
     def merkle_paths(self, height: int, entries: Sequence[Entry]) -> KeptBlock:
         """Return the Merkle paths of some entries of a block. Of an archived block, they must be kept entries."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from replication._util.codec import decode
 from replication._util.limits import format_proposal_id
 from replication.activity import decisions
+from replication.api import convert
 from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
 from replication.cli.audit.archive_files import archives_in, expand
 from replication.cli.audit.archived_proposal import ArchivedProposal
@@ -28,6 +30,7 @@ from replication.node.rpc import responses
 from replication.schema.epochs import Add, Remove
 from replication.storage.archives import archive_name
 from replication.ui.ocsf import ocsf_event
+from replication.v1 import voting_pb2
 from replication.verify import EpochChain, verify_certificate
 from replication.verify.export import Export
 
@@ -46,7 +49,8 @@ class History:
         store = self.builder.store
         for row in store.rows(0, 1000):
             if row.tally is not None:
-                described = responses.proposal(store, row), self.builder.certificate(row.number)
+                message = convert.to_message(responses.proposal(store, row), voting_pb2.ProposalInfo)
+                described = convert.from_message(message, ProposalInfo), self.builder.certificate(row.number)
                 self.served[format_proposal_id(row.number)] = described
         lines = archive_all(self.builder)
         first = decode(lines[0].strip(), Export)
@@ -120,12 +124,12 @@ def test_archives_with_gaps_in_each_voter_serve_every_proposal_as_the_node_did(h
     assert (history.verify().checkpoint, history.verify().height) == (0, history.builder.store.base.height)
 
 
-def test_archive_with_the_tally_suffices_for_the_certificate(history: History) -> None:
+def test_archive_with_the_tally_suffices_for_the_certificate_unless_it_is_forged(history: History) -> None:
     needed = history.files("m1")[2]
     for path in {*history.directory.iterdir()} - {needed}:
         path.unlink()
     assert (history.read("prop-0001") or ())[1:] == history.served["prop-0001"][1:]
-    needed.unlink()
+    rewrite(needed, lambda text: re.sub(rb'(?m)^(?!.*"event_type":"tally").*"event_type":"vote".*\n', b"", text))
     assert history.read("prop-0001") is None
 
 

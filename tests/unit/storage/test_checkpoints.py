@@ -35,6 +35,7 @@ from replication.storage.state_transfer import PAGE_BYTES, Installer, adopt_fetc
 from replication.verify import EpochChain, verify_certificate, verify_export
 from replication.verify.checkpoint import SnapshotPart
 from replication.verify.epochs import EpochProof
+from replication.verify.export import Export
 from replication.verify.permits import PermitAudit, verify_audit
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -379,6 +380,21 @@ def test_state_that_contradicts_the_node_is_not_installed(builder: LedgerBuilder
     head = (builder.store if knows == "a later block" else store).head()[0]
     with pytest.raises(VerificationError):
         Installer(store, known, head).add(state_of(builder))
+
+
+def test_export_whose_checkpoint_was_approved_by_retired_keys_fails(builder: LedgerBuilder) -> None:
+    archive_all(builder)
+    base = builder.store.block(builder.store.base.height)[0].header
+    lines = [encode(Export(base.cluster, base.height, base.size, base.head, base.height)), *state_of(builder)]
+    verify_export(lines, builder.genesis)
+    genuine = LedgerBuilder()
+    for _ in range(base.height):
+        genuine.block()
+    genuine.change(Remove("m1"))
+    known = EpochChain(builder.genesis)
+    known.follow(tuple(epoch_proofs(genuine.store, 1)))
+    with pytest.raises(VerificationError):
+        verify_export(lines, builder.genesis, known)
 
 
 def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None:

@@ -20,7 +20,9 @@ from msgspec import Raw
 
 from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
-from replication.api.messages import ProposalInfo
+from replication.api import convert
+from replication.api.messages import GetProposalRequest, ProposalInfo
+from replication.api.methods import CALLS
 from replication.cli.audit.archive_files import archives_in, local_archives, naming, read_lines
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import note
@@ -160,7 +162,9 @@ class ArchivedProposal:
         status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._proofs else finished.status
         reports = tuple(sorted(self._receipts))
         row = Row(finished.number, proposed.sequence, ended.sequence, status, tally.decision, reports)
-        return responses.proposal(self.store, row)
+        # A node's response has unparsed JSON, which only the conversion of a client parses.
+        message = convert.to_message(responses.proposal(self.store, row), CALLS[GetProposalRequest].response_message)
+        return convert.from_message(message, ProposalInfo)
 
 
 def _parse(line: bytes) -> StateLine | Export:
