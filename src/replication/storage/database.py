@@ -207,14 +207,13 @@ class Base:
 
     height: int = 0
     size: int = 0
-    epoch: int = 0
     is_pruned: bool = True
     """Whether the deletion of the archived blocks has finished."""
 
     @classmethod
     def at(cls, header: Header, *, is_pruned: bool) -> Base:
         """Return the base for a checkpoint at the given block."""
-        return cls(header.height, header.size, header.epoch, is_pruned)
+        return cls(header.height, header.size, is_pruned)
 
 
 @dataclass(slots=True)
