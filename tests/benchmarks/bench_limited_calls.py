@@ -1,14 +1,15 @@
-"""Measures the blocks, the latency and the rate of calls within a limit, on a real cluster with four nodes.
+"""Measures the blocks, the size, the latency and the rate of calls within a limit, on a real cluster with four nodes.
 
 Usage: `python -m tests.benchmarks.bench_limited_calls [SECONDS]`
 
 All callers are one agent behind one sidecar. The rows without a limit show an ordinary permit under the same machine
-load. The blocks include those that commit the voters' verdict roots.
+load. The size is what a call takes from the voters' shares of the audit log.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sys
 import tempfile
 import time
@@ -16,6 +17,8 @@ from pathlib import Path
 from statistics import median, quantiles
 
 from tests.support.real_cluster import Cluster, run_acp, running_cluster
+
+from replication.api.messages import ProbePermitRequest
 
 POLICY = """\
 [tools."*"]
@@ -47,18 +50,27 @@ def height(cluster: Cluster) -> int:
         return max(voter.height for voter in client.status().voters)
 
 
+def share_bytes(cluster: Cluster) -> int:
+    """Return the bytes that all voters have used of their shares of the audit log."""
+    time.sleep(1)  # A node accepts one probe per second.
+    with cluster.client() as client:
+        probes = [
+            client.call(ProbePermitRequest(secrets.token_hex(16), time.time_ns() // 10**6), node=node)
+            for node in cluster.ids
+        ]
+    return sum(quota.used for probe in probes for quota in probe.health.quotas if quota.quota == "audit_log_share")
+
+
 def report(cluster: Cluster, tool: str, callers: int, seconds: float) -> None:
     before = height(cluster)
+    bytes_before = share_bytes(cluster)
     started = time.perf_counter()
     latencies = asyncio.run(latencies_ms(cluster, tool, callers, seconds))
     calls = len(latencies)
     rate = calls / (time.perf_counter() - started)
     blocks = height(cluster) - before
-    usage = (
-        f"{blocks / calls:.2f} blocks per call, {calls / blocks:.1f} calls per block"
-        if tool == "refund"
-        else "no limit"
-    )
+    size_kb = (share_bytes(cluster) - bytes_before) / calls / 1000
+    usage = f"{blocks / calls:.2f} blocks and {size_kb:.1f} KB per call" if tool == "refund" else "no limit"
     p99 = quantiles(latencies, n=100, method="inclusive")[-1]
     print(f"{callers:2} callers: {rate:5.0f} calls/s, median {median(latencies):6.1f} ms, p99 {p99:6.1f} ms, {usage}")
 

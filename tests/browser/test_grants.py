@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -98,19 +97,17 @@ def test_invalid_choice_and_allow_once_grant_nothing(dev: Office, page: Page) ->
     assert grants_of(dev, "once-bot") == []
 
 
-def test_limits_page_shows_what_is_used_reserved_and_left(dev: Office, page: Page, check_page: Any) -> None:
+def test_limits_page_shows_what_is_used_and_left(dev: Office, page: Page, check_page: Any) -> None:
     conversation = Conversation(dev.permits(), "refund-bot", "Refund the orders.")
     for amount in 300, 120.5:
         conversation.call("refund", customer="<b>kim</b>", amount=amount)
     call = conversation.pending("refund", customer="lee", amount=500)
     page.get_by_role("link", name="Limits").click()
     total = page.locator(".limit").filter(has_text="args.amount")
-    expect(total).to_contain_text("420.5 used 500 reserved 79.5 left")
-    expect(page.locator(".limit").filter(has_text="<b>kim</b>")).to_contain_text("2 used 0 reserved 0 left Reached")
+    expect(total).to_contain_text("420.5 used 579.5 left")
+    expect(page.locator(".limit").filter(has_text="<b>kim</b>")).to_contain_text("2 used 0 left Reached")
     check_page("/limits")
-    dev.decide(call, "reject")
-    expect(total).to_contain_text("420.5 used 0 reserved 579.5 left")
+    dev.decide(call, "approve")
+    expect(total).to_contain_text("920.5 used 79.5 left")
     page.goto(f"{dev.url}/audit?agent=refund-bot")
-    page.get_by_role("link", name=re.compile("amount=300")).click()
-    expect(page.locator("#decided")).to_contain_text("Allowed")
-    expect(page.get_by_role("main")).not_to_contain_text("needs review")
+    expect(page.get_by_role("main")).to_contain_text("300")

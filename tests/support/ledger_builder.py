@@ -212,10 +212,6 @@ class LedgerBuilder:
                 proofs[voter] = SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)).proof(0)
         return Permit(request, proofs, review_key=REVIEW_KEY if request.review else "")
 
-    def limited(self, request: PermitRequest, **values: VerdictValue | None) -> Permit:
-        """Return a request with every voter's signed verdict: `limited`, unless `values` has another one or None."""
-        return self.reviewed(request, **(dict.fromkeys(self.epoch.ids, VerdictValue.LIMITED) | values))
-
     def pending_call(self, call: Permit | PermitRequest, *, by: str = "m1", withdrawal_key: str = "") -> Proposal:
         """Return the uncommitted proposal that submits a permit request to approvers."""
         permit = call if isinstance(call, Permit) else self.reviewed(call)

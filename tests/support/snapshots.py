@@ -61,7 +61,7 @@ def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
         awaiting_vote=[(60_000, 120_000), (10_000, 140_000)],
         permits=PermitHealth((QuotaUsage("verdict_log", 300, 1000),)),
         limits=(
-            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "7.5", "2", "0.5", "args.to", "fullest"),
-            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "1", "0", "9", "args.to", "second"),
+            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "9.5", "0.5", "args.to", "fullest"),
+            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "1", "9", "args.to", "second"),
         ),
     )

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import NONCE, REVIEW_KEY, LedgerBuilder
+from tests.support.limits import charge, review_of, signed_verdict
 
 from replication._util.codec import encode
 from replication.schema.permits import PermitRequest, withdrawal_hash
@@ -49,6 +50,12 @@ def with_verdicts_on_another_call(builder: LedgerBuilder, _request: PermitReques
     return replace(proposal, call=builder.pending_call(builder.request()).call)
 
 
+def with_lone_charge(builder: LedgerBuilder, request: PermitRequest, _proposal: Proposal) -> Proposal:
+    permit = builder.reviewed(request)
+    permit.verdicts["m4"] = signed_verdict(builder, "m4", request, [charge(1)] * 2, "review")
+    return review_of(builder, permit)
+
+
 def with_secret_review_key(**fields: Any) -> Tampering:
     def tamper(builder: LedgerBuilder, request: PermitRequest, _proposal: Proposal) -> Proposal:
         request = replace(request, review=withdrawal_hash("unrevealed"))
@@ -64,8 +71,9 @@ TAMPERINGS: dict[str, Tampering] = {
     "one verdict repeated": with_verdicts(lambda verdicts: dict.fromkeys(verdicts, verdicts["m1"])),
     "verdict of a stranger": with_verdicts(lambda verdicts: {**verdicts, "x1": verdicts["m1"]}),
     "review as allow": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], value="allow")}),
-    "invented excess": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], excess=True)}),
-    "deadlines of an automatic call": with_fields(window_ms=0, expiry_ms=30_000),
+    "invented excess": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], excess=(0,))}),
+    "other deadlines": with_fields(window_ms=0, expiry_ms=30_000),
+    "lone charge": with_lone_charge,
     "verdicts on another call": with_verdicts_on_another_call,
     "request ID": with_fields(request_id="ab" * 32),
     "agent": with_fields(target="agent-8"),

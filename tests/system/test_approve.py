@@ -156,10 +156,10 @@ def test_approve_until_an_earlier_time_supports_no_longer_grant(cluster: Cluster
     assert [cluster.acp("deny", grant).code for grant in grants] == [ExitCode.OK] * 2
 
 
-def test_limits_shows_used_reserved_and_left(cluster: Cluster, permits: PermitClient) -> None:
+def test_limits_shows_used_and_left(cluster: Cluster, permits: PermitClient) -> None:
     assert not request(cluster, permits, "refund", amount=60)
     call = request(cluster, permits, "refund", amount=300)
-    assert cluster.acp("policy", "limits").out.split()[-4:] == ["60", "300", "640", "deny"]
+    assert cluster.acp("policy", "limits").out.split()[-3:] == ["60", "940", "deny"]
     assert cluster.acp("deny", call).code == ExitCode.OK
 
 

@@ -342,7 +342,7 @@ def test_calls_that_race_for_a_limit_are_allowed_or_denied_and_never_pending(clu
     assert [call["outcome"] for call in listing.json["calls"]] == ["allowed"] * 10
 
 
-def test_reviews_that_race_for_a_limit_are_pending_only_if_they_fit(cluster: Cluster) -> None:
+def test_reviews_that_race_for_a_limit_all_wait_but_run_only_if_they_fit(cluster: Cluster) -> None:
     permits = cluster.permits()
     agent = new_agent()
 
@@ -351,6 +351,13 @@ def test_reviews_that_race_for_a_limit_are_pending_only_if_they_fit(cluster: Clu
 
     with ThreadPoolExecutor(6) as pool:
         errors = [future.exception() for future in [pool.submit(credit, number) for number in range(6)]]
-    denials = [error for error in errors if isinstance(error, PermitDeniedError)]
-    assert [denial.proposal_id for denial in denials] == [""] * 4, errors
-    assert sum(isinstance(error, PermitPendingError) for error in errors) == 2
+    with cluster.client() as client:
+        for error in errors:
+            assert isinstance(error, PermitPendingError)
+            cluster.approve(client.get_proposal(error.proposal_id))
+    cluster.settle()
+    for number in range(2):
+        credit(number)
+    for number in range(2, 6):
+        with pytest.raises(PermitDeniedError):
+            credit(number)

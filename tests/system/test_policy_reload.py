@@ -171,21 +171,25 @@ def test_reload_of_edited_source_is_reported_until_it_is_active(cluster: Cluster
     permits.permit("editor", "get_secret", {})  # The old policy's denial is no longer cached.
 
 
-def test_reload_of_a_limit_keeps_its_total_and_refuses_a_long_window(cluster: Cluster, permits: PermitClient) -> None:
+def test_reload_of_a_limit_keeps_its_total_or_reports_a_new_start(cluster: Cluster, permits: PermitClient) -> None:
     def write_limit(keys: str) -> None:
         table = f'[tools.wire]\ncontent = ["amount"]\nlimit = {{ sum = "args.amount", {keys} }}\n'
         rules(cluster).write_text(table + APPROVE_ALL)
 
+    def new_limits() -> list[list[str]]:
+        """Return the limits that start from zero according to a test of the policy, and then to its reload."""
+        tested = cluster.acp("policy", "test", "--policy", str(rules(cluster)), "--from-cluster", "--json").json
+        reloaded = cluster.acp("policy", "reload", "--json").json
+        return [tested["new_limits"], *(node["new_limits"] for node in reloaded["nodes"])]
+
+    name = f"{rules(cluster).name}:wire"
     write_limit('max = 40, window = "1h"')
-    reload(cluster)
-    for _ in range(40):  # More calls than a node counts in one step.
-        permits.permit("payer", "wire", {"amount": 1})
+    assert new_limits() == [[name]] * 5
+    permits.permit("payer", "wire", {"amount": 40})
     with pytest.raises(PermitDeniedError):
         permits.permit("payer", "wire", {"amount": 1})
-    write_limit('max = 41, window = "8d"')
-    assert "max_limit_window_days" in cluster.acp("policy", "reload").err
-    write_limit('max = 41, window = "2h", exceeded = "review"')
-    reload(cluster)
+    write_limit('max = 41, window = "1h", exceeded = "review"')
+    assert new_limits() == [[]] * 5
     with cluster.client("viewer") as client:
         until(lambda: all(client.limits(node=node)[0].left == "1" for node in cluster.ids))
     with pytest.raises(PermitPendingError) as pending:
@@ -194,6 +198,9 @@ def test_reload_of_a_limit_keeps_its_total_and_refuses_a_long_window(cluster: Cl
     with cluster.client("viewer") as client:
         cluster.approve(client.get_proposal(pending.value.proposal_id))
         until(lambda: client.limits()[0].used == "43")
+    write_limit('max = 41, window = "300d"')
+    assert new_limits() == [[name]] * 5
+    permits.permit("payer", "wire", {"amount": 41})
 
 
 def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster, permits: PermitClient) -> None:

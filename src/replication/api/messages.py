@@ -328,7 +328,6 @@ class ProposalInfo(Struct, frozen=True):
                 f"{self.decision.value}"
             )
 
-    """Whether this is a tool call that a limit covers and that needs no approver."""
     is_stop: bool = False
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
 

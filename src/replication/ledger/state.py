@@ -507,6 +507,8 @@ class State:
         draft.grants = self.grants.at(time_ms)
         for name in _COPIED_FIELDS:
             setattr(draft, name, copy(getattr(self, name)))
+        if time_ms // 1000 != self.time_ms // 1000:  # A busy cluster has many blocks in a second.
+            draft.charged_calls = {key: item for key, item in self.charged_calls.items() if item[0] >= time_ms}
         # The store now has the proposals that the previous block finished, so their request IDs can leave memory.
         for finished in self.block.results.values():
             still_open = tuple(digest for digest in draft.requests.pop(finished.request_id, ()) if digest in self.open)

@@ -20,9 +20,6 @@ WINDOW_BUCKETS: Final = 60
 MAX_BUCKETS: Final = 32_768
 """The number of live buckets of all limits together. One limit can take three quarters of what the others have left."""
 
-_SWEEP_CALLS: Final = 64
-"""The number of charged calls after which the ledger forgets those whose verdicts have expired."""
-
 
 class Totals(NamedTuple):
     """The totals at one time. Amounts are in the units of `Charge.units`. Methods that write change both tables.
@@ -157,6 +154,4 @@ def last_charge_ms(state: State, call: ChargeRequest | ChargedCall) -> int:
 def apply_charged(state: State, call: ChargedCall, sequence: int) -> None:
     """Add a call to the totals of a draft, and remember its audit entry until its verdicts have expired."""
     Totals.of(state).add(call.charges)
-    if not len(state.charged_calls) % _SWEEP_CALLS:
-        state.charged_calls = {key: item for key, item in state.charged_calls.items() if item[0] >= state.time_ms}
     state.charged_calls[call.request] = last_charge_ms(state, call), sequence

@@ -7,6 +7,7 @@ permit. If that coroutine or its process ends, the tool does not run, but the ch
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 from weakref import WeakValueDictionary
@@ -30,13 +31,16 @@ class Charging:
         self._approvals = approvals
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def submit(self, permit: Permit, voters: Epoch) -> Review:
-        """Submit the verdicts on a call until the ledger has charged or refused it, or the time is over."""
+    async def submit(self, permit: Permit, voters: Callable[[], Epoch]) -> Review:
+        """Submit the verdicts on a call until the ledger has charged or refused it, or the time is over.
+
+        `voters` returns the newest known epoch, because new voters may have signed the proof of the charge.
+        """
         review = Review(None)
         with suppress(TimeoutError):
             async with asyncio.timeout(CHARGE_SECONDS), AsyncExitStack() as turns:
                 for owner, size in (permit.request.account, MAX_CALLS_PER_ACCOUNT), ("", MAX_CALLS):
                     await turns.enter_async_context(self._turns.setdefault(owner, asyncio.Semaphore(size)))
                 while not review.has_ended:
-                    review = await self._approvals.request(permit, voters, CHARGE_SECONDS)
+                    review = await self._approvals.request(permit, voters(), CHARGE_SECONDS)
         return review

@@ -328,7 +328,7 @@ class PermitEnforcer:
             await self.transport.collect(collector)
             review = Review(Decision.NO_QUORUM)
             if collector.is_limited:
-                review = await self._charging.submit(collector.permit(), collector.voters)
+                review = await self._charging.submit(collector.permit(), self.gate.voters)
                 collector.charged = review.permit
             if not collector.is_unopposed or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW):
                 return evaluation

@@ -353,9 +353,7 @@ class Service:
         return messages.GrantPage((messages.GrantInfo("prop-0009", grant),), 0)
 
     def list_limits(self, _request: messages.ListLimitsRequest, _context: Any) -> messages.LimitList:
-        usage = messages.LimitUsage(
-            "a", "b", ("c",), "deny", "3", "1", "1", "1", "args.to", self.state.answered, "lost"
-        )
+        usage = messages.LimitUsage("a", "b", ("c",), "deny", "3", "1", "1", "args.to", self.state.answered)
         return messages.LimitList(self.node, (usage,))
 
     def list_approvers(self, _request: messages.ListApproversRequest, _context: Any) -> messages.Approvers:

@@ -20,6 +20,7 @@ from tests.support.bad_names import BAD_FAMILIES
 from tests.support.environment import program
 from tests.support.findings import explanation
 from tests.support.ledger_builder import REVIEW_KEY, LedgerBuilder, real_key, sample_ledger
+from tests.support.limits import agreed, charge
 from tests.support.status_lists import (
     attest_head,
     build_status_list_files,
@@ -159,15 +160,14 @@ def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> Non
 
 
 def test_verify_page_matches_python_verifier_on_calls_under_a_limit(page: Page) -> None:
-    rules = ClusterRules(approval=ApprovalRules(groups={"last": frozenset({"m4"})}, requires={"last": 1}))
-    builder = LedgerBuilder(key=real_key, rules=rules, weights=(2, 2, 2, 1))
-    excess = builder.limited(builder.request(), m1=VerdictValue.REVIEW, m4=None)
-    verdict = replace(excess.verdicts["m1"].verdict, excess=True)
-    excess.verdicts["m1"] = SignedVerdicts.by(builder.keys["m1"], builder.genesis.cluster, (verdict,)).proof(0)
-    for proposal in map(builder.pending_call, (builder.limited(builder.request(review="0" * 32)), excess)):
-        builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3", "m4"))
+    builder = LedgerBuilder(key=real_key)
+    for word in "review", "review", "warn":
+        charges = charge(600.5, exceeded="review"), charge(1, name="count", per="kim")
+        proposal = builder.pending_call(agreed(builder, *charges, word=word))
+        builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3"))
     texts = certificates(builder)
-    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved", "rejected"]
+    decisions = ["approved", "no_quorum", "approved"]
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
 
 
 def test_verify_page_rejects_approved_calls_that_differ_from_their_request(

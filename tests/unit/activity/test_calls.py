@@ -484,27 +484,28 @@ def test_parse_time_reads_ages_and_dates_and_rejects_other_text() -> None:
 
 
 @pytest.mark.parametrize(
-    ("decision", "outcome"), [("approved", "allowed"), ("rejected", "denied"), ("no_quorum", "error")]
+    ("again", "outcome"), [("----", "allowed"), ("llll", "allowed"), ("dddd", "denied"), ("rrrr", "review")]
 )
-def test_automatic_call_has_the_outcome_of_its_decision(voters: LoggedVoters, decision: str, outcome: str) -> None:
-    request = voters.call("llll")
-    assert page(voters).calls[0].outcome == "unknown"
-    voters.review(request, decision)
+def test_limited_call_has_the_outcome_of_its_last_verdicts(voters: LoggedVoters, again: str, outcome: str) -> None:
+    request = voters.request()
+    voters.log(request, "llll")
+    voters.log(request, again)
     (call,) = page(voters).calls
-    assert (call.outcome, {verdict.value for verdict in call.verdicts}) == (outcome, {"allow"})
+    assert (call.outcome, call.outvoted) == (outcome, ())
     assert bool(listed(voters, CallFilter(outcome="allowed"))) == (outcome == "allowed")
-    assert not listed(voters, CallFilter(outcome="reviewed"))
+    assert bool(listed(voters, DENIED)) == (outcome == "denied")
 
 
-def test_stream_holds_an_automatic_call_back_until_its_decision(voters: LoggedVoters) -> None:
-    request = voters.review(voters.call("lllr"), "pending")
+def test_stream_holds_a_limited_call_back_while_it_can_lose_a_race(voters: LoggedVoters) -> None:
+    request = voters.request()
+    voters.log(request, "llll")
 
     async def first_call() -> Call:
         reading = asyncio.ensure_future(anext(follow_calls(voters.client, EVERY_CALL)))
         while voters.requests["m1"] < 6 and not reading.done():
             await asyncio.sleep(0)
-        voters.review(request, "approved")
+        voters.log(request, "dddd")
+        voters.now_ms += MINUTE_MS
         return (await reading)[0]
 
-    call = run(first_call())
-    assert (call.outcome, call.outvoted) == ("allowed", ("m4",))
+    assert run(first_call()).outcome == "denied"

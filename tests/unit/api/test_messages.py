@@ -38,7 +38,7 @@ SAMPLES: dict[str, Any] = {
     "cause": "window",
     "salt": "5a" * 16,
     "threshold": 0.5,
-    **dict.fromkeys(("max", "used", "reserved", "left"), "15"),
+    **dict.fromkeys(("max", "used", "left"), "15"),
 }
 
 

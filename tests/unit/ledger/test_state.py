@@ -98,7 +98,6 @@ def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: p
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
     claimed = builder.request(claim=Claim("a" * 32, "1" * 16))
     builder.block(builder.batch(builder.proposal(), builder.pending_call(claimed)))
-    builder.block(builder.batch(builder.pending_call(builder.limited(builder.request()))))
     running = builder.store.state
     restarted = Store.attach(builder.store._connection, builder.genesis).state
     assert restarted.open.keys() == running.open.keys()

@@ -40,7 +40,6 @@ class LedgerDriver:
             replica=SimpleNamespace(host_ms=lambda now_ms: now_ms),
             genesis=self.builder.genesis,
             application=self.builder.application,
-            local_voter=SimpleNamespace(vote_on=lambda _: None),
             propose=self._commit,
             await_decision=lambda *ticket: self.tickets.put_nowait(ticket),
             can_decide=lambda _: self.has_quorum,

@@ -10,6 +10,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
+from tests.support.limits import charge, signed_verdict
 from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
 
@@ -275,6 +276,7 @@ def test_fast_faulty_voter_neither_adds_nor_removes_a_limit(honest: str, faulty:
     request = call()
     collector = VerdictCollector(request, builder.epoch)
     for voter, value in zip(builder.epoch.ids, (faulty, honest, honest, honest), strict=True):
-        collector.add(voter, signed(builder, voter, request, value), 0)
+        proof = signed_verdict(builder, voter, request, [charge(1)] * (value == "limited"), value)
+        collector.add(voter, SignedVerdicts((proof.verdict,), proof.signature), 0)
         assert collector.outcome in (None, honest)
-    assert (collector.is_allowed, collector.is_automatic) == (honest == "allow", honest == "limited")
+    assert (collector.is_allowed, collector.is_limited) == (honest == "allow", honest == "limited")

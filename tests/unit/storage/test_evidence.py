@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
+from tests.support.checkpoints import archive_all
 from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
@@ -224,3 +225,24 @@ def test_verifier_rejects_export_with_altered_or_duplicated_evidence() -> None:
     for forged in (block.disclosures * 2, (replace(block.disclosures[0], evidence=Raw(b'{"seen":"no"}')),)):
         with pytest.raises(VerificationError, match="discloses evidence"):
             verify_export([*lines, encode(replace(block, disclosures=forged)) + b"\n"], builder.genesis)
+
+
+def test_retention_of_an_approved_call_counts_from_its_approval() -> None:
+    builder = LedgerBuilder()
+    call = builder.pending_call(builder.request())
+    builder.block(builder.batch(call))
+    builder.block(*builder.votes(call, "m1 m2 m3 m4"), after_ms=60_000)
+    assert builder.store.disclosures.expired(0, builder.now_ms)[0] == []
+    assert builder.store.disclosures.expired(0, builder.now_ms + 1)[0] == [1]
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+@pytest.mark.parametrize("time_ms", [None, 1])
+def test_damaged_time_of_an_approval_is_found_by_the_scrubber(time_ms: int | None, *, is_archived: bool) -> None:
+    builder = LedgerBuilder()
+    builder.approved_permit(builder.request())
+    if is_archived:
+        archive_all(builder)
+    builder.store.query("UPDATE proposals SET approved_ms = ? WHERE number = 1", time_ms)
+    with pytest.raises(StoreDamagedError):
+        list(scrub(builder.store))

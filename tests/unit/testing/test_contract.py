@@ -155,12 +155,22 @@ def test_grant_opens_exactly_one_value(permits: InProcessClient, agent: Agent) -
     assert Agent(permits).outcome("send_email", {"to": ADDRESS}) == PENDING
 
 
-def test_limit_reserves_pending_call_until_it_is_denied(permits: InProcessClient, agent: Agent) -> None:
-    call = agent.pause("credit", {"amount": 80})
-    assert agent.outcome("credit", {"amount": 30}) == DENIED
-    permits.deny(call)
+def test_limit_reserves_nothing_and_denies_an_approved_call_that_no_longer_fits(
+    permits: InProcessClient, agent: Agent
+) -> None:
+    call = agent.pause("credit", {"amount": 80}, idempotency_key="step-1")
     assert agent.outcome("credit", {"amount": 30}) == ALLOWED
+    permits.approve(call)
+    assert agent.resume(call) == DENIED
     assert agent.outcome("credit", {"amount": -1}) == INVALID
+    call = agent.pause("credit", {"amount": 70})
+    permits.approve(call)
+    assert [agent.resume(call), agent.outcome("credit", {"amount": 1})] == [ALLOWED, DENIED]
+
+
+def test_limit_counts_each_run_whatever_its_idempotency_key(agent: Agent) -> None:
+    outcomes = [agent.outcome("coupon", {"customer": "cy"}, idempotency_key="same") for _ in range(2)]
+    assert outcomes == [ALLOWED, PENDING]
 
 
 def test_limit_with_review_lets_approvers_exceed_it(permits: InProcessClient, agent: Agent) -> None:
@@ -190,5 +200,5 @@ def test_time_ends_reviews_and_then_grants_and_windows(permits: InProcessClient,
     assert agent.resume(call) == "REVIEW_EXPIRED"
     assert outcomes() == [DENIED, ALLOWED]
 
-    permits.advance("1h")
+    permits.advance("1h2m")  # A call counts for up to a sixtieth of the window longer.
     assert outcomes() == [ALLOWED, PENDING]
