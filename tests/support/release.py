@@ -11,6 +11,7 @@ import lzma
 import shutil
 import tempfile
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from msgspec import json
@@ -19,6 +20,8 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait
 
 from replication._util.codec import encode
 from replication.errors import PermitPendingError
+from replication.node.setup.config import PermitSettings, read_config, write_config
+from replication.node.setup.directory import NodeDirectory
 from replication.sidecar.native import openapi_document
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
@@ -67,7 +70,11 @@ def main() -> None:
     directory.mkdir(parents=True)
     shutil.copy(FORMATS, directory)
     (directory / "openapi.json").write_bytes(json.format(openapi_document()) + b"\n")
-    with tempfile.TemporaryDirectory() as scratch, provisioned_cluster(Path(scratch) / "cluster") as cluster:
+    with tempfile.TemporaryDirectory() as scratch, provisioned_cluster(Path(scratch) / "c", start=False) as cluster:
+        for node in map(NodeDirectory, map(cluster.node_dir, cluster.ids)):
+            settings = PermitSettings(commit_interval_seconds=5)  # By default, a verdict root takes an hour.
+            write_config(node.config, replace(read_config(node.config), permits=settings))
+        cluster.start()
         acp(cluster, "propose", "quarantine", "crew-7", "--evidence", '{"score": 0.97}')
         approve(cluster, 1, *cluster.ids[1:])
         acp(cluster, "admin", "voters", "reweight", "node-3", "2")

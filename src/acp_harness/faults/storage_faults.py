@@ -29,7 +29,7 @@ from acp_harness.faults.settings import Duration, UnitFraction
 from replication.node.setup.directory import NodeDirectory
 
 REFUSAL_EXIT_CODES: Final = (8, 9)
-"""The exit codes of a node that refuses to start: 8 for an operator error, and 9 for a storage error."""
+"""The exit codes of a node that refuses to start: 8 for an operator error, and 9 for a corrupt database."""
 
 DISK_FULL_EXIT: Final = 10
 """The exit code of a node whose volume is full."""

@@ -153,6 +153,7 @@ _RAISE_MARK: Final = "INSERT INTO marks VALUES (?, ?) ON CONFLICT DO UPDATE SET 
 _ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
 _ADD_COUNT: Final = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET count = count + excluded.count"
 
+_WAL_MAGIC: Final = b"\x37\x7f\x06"
 _RECORD_ERRORS: Final = (MalformedError, MsgspecError)
 _FORMAT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
@@ -294,8 +295,7 @@ class VerdictLog:
         self._checkpoint_bytes = MAX_CHECKPOINT_BYTES
         with guarded(path):
             tail = path.with_name(f"{path.name}-tail")
-            if tail.exists() and path.exists() and not file_bytes(path):  # SQLite would take it for a new database.
-                raise ValueError("the file is empty")
+            _reject_unnoticed_damage(path, tail)
             path.touch(0o600)
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
@@ -760,6 +760,15 @@ def database_limit(max_bytes: int) -> int:
 def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
     """Return the space that a row is charged, from its packed terms and its records."""
     return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + REQUEST_BYTES * records.count(b"\n") + len(records)
+
+
+def _reject_unnoticed_damage(path: Path, tail: Path) -> None:
+    """Raise `ValueError` for an emptied database or an overwritten write-ahead log, which SQLite silently ignores."""
+    with suppress(FileNotFoundError), Path(f"{path}-wal").open("rb") as file:
+        if not _WAL_MAGIC.startswith(file.read(len(_WAL_MAGIC))):
+            raise ValueError("the write-ahead log has no header")
+    if tail.exists() and path.exists() and not file_bytes(path):  # The tail is created after the tables.
+        raise ValueError("the file is empty")
 
 
 def damage_note(path: Path) -> Path:

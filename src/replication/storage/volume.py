@@ -143,8 +143,9 @@ def is_damage(error: Exception, path: Path, connection: sqlite3.Connection | Non
         try:
             for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
                 with file.open("rb") as stream:
-                    for offset in range(0, file_bytes(file), MIB):
-                        os.pread(stream.fileno(), MIB, offset)
+                    offset = 0
+                    while data := os.pread(stream.fileno(), MIB, offset):  # A read can end before a bad sector.
+                        offset += len(data)
             with nullcontext(connection) if connection else closing(sqlite3.connect(path)) as database:
                 return bool(database.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
         except (OSError, sqlite3.Error) as repeated:

@@ -339,6 +339,13 @@ def test_damaged_verdict_log_is_marked_for_replacement(tmp_path: Path, damage: C
     assert verdict_log.damage_note(path).exists()
 
 
+def test_verdict_log_with_overwritten_write_ahead_log_is_marked_for_replacement(tmp_path: Path) -> None:
+    VerdictLog(tmp_path / "log").close()
+    (tmp_path / "log-wal").write_bytes(b"x" * 5000)
+    with pytest.raises(verdict_log.VerdictLogDamagedError):
+        VerdictLog(tmp_path / "log")
+
+
 @pytest.mark.parametrize(
     ("code", "is_query"),
     [(sqlite3.SQLITE_IOERR, False), (sqlite3.SQLITE_CORRUPT, False), (sqlite3.SQLITE_ERROR, True), (0, True)],
