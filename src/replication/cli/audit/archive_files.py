@@ -96,7 +96,9 @@ def archives_in(directories: Iterable[Path], genesis: Genesis) -> list[Archive]:
 def local_archives(genesis: Genesis, *selected: Path | None) -> list[Archive]:
     """Return the archives of a cluster's nodes on this host. `selected` has the values of --dir and --node-dir."""
     installed = INSTALLED_NODES if os.access(INSTALLED_NODES, os.R_OK) else None
-    return archives_in(map(Path, filter(None, (*selected, os.environ.get("ACP_NODE_DIR"), installed))), genesis)
+    return archives_in(
+        (Path(place) for place in (*selected, os.environ.get("ACP_NODE_DIR"), installed) if place), genesis
+    )
 
 
 def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:
