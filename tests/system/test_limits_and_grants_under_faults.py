@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from anyio.from_thread import start_blocking_portal
 from tests.support import acp_processes, refund_worker
+from tests.support.checkpoints import ARCHIVING_RULES, archive_everything, archives_in
 from tests.support.fleet_load import enroll_sidecar
 from tests.support.nginx import running
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
@@ -76,7 +77,10 @@ def provisioned(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         return PolicySettings(PolicyKind.FILE, str(directory / name))
 
     lies = {LYING: policy("lies.toml", APPROVE_ALL)}
-    with provisioned_cluster(directory / "c", start=False, policy=policy("policy.toml", POLICY), policies=lies) as made:
+    correct = policy("policy.toml", POLICY)
+    with provisioned_cluster(
+        directory / "c", start=False, policy=correct, policies=lies, rules=ARCHIVING_RULES
+    ) as made:
         yield made
 
 
@@ -255,13 +259,9 @@ def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
         cluster.start()
 
     def reload() -> None:
-        for node in CORRECT:  # A changed expression makes the voter count again.
-            (cluster.node_dir(node) / "policy/policy.toml").write_text(POLICY.replace("args.amount", "args.amount "))
+        for node in CORRECT:  # A new maximum keeps the totals.
+            (cluster.node_dir(node) / "policy/policy.toml").write_text(POLICY.replace("max = 1000", "max = 995"))
             assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
-
-    def archive() -> None:
-        assert cluster.acp("audit", "archive", str(tmp_path / "archives"), "--json").json["approved"]
-        until(lambda: all("deleted the archived" in cluster.log(node) for node in cluster.ids), "the nodes prune")
 
     def lose_disk(node: str, restored: Path | None) -> None:
         cluster.kill(node)
@@ -275,7 +275,7 @@ def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
     faults: list[Callable[[], None]] = [
         lambda: kill(cluster.coordinator()),
         reload,
-        archive,
+        partial(archive_everything, cluster),
         partial(lose_disk, "node-2", backup),
         partial(lose_disk, "node-3", None),
         partial(kill, *cluster.ids),
@@ -285,17 +285,12 @@ def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
             fault()
         until(lambda: racers.race(SLIDING, 300)["PAID"], "refunds work again")
 
-    def is_full() -> bool:
-        with cluster.client() as client:
-            is_settled = all(usage.reserved == "0" for usage in client.limits())
-        return racers.race(DAILY, 30) == {"PERMIT_DENIED": 8} and is_settled
-
-    until(is_full, "the daily limit is full")
-    archived = min((tmp_path / "archives").glob("*.jsonl")).read_bytes().splitlines(keepends=True)
-    log = AuditLogExport((*archived, *cluster.verify()["node-1"]))
+    until(lambda: racers.race(DAILY, 30) == {"PERMIT_DENIED": 8}, "the daily limit is full")
+    export = cluster.verify()["node-1"]
+    log = AuditLogExport.after(archives_in(cluster), export, "node-1")
     daily, sliding = (LimitInvariant(limit, max_faulty=1) for limit in (DAILY, SLIDING))
     assert [*log.limit_violations(daily), *log.limit_violations(sliding)] == []
     assert (daily.fullest, sliding.fullest) == (990, 900)
-    assert daily.calls[0].proposal_id in AuditLogExport(tuple(archived)).decisions
+    assert daily.calls[0].request not in AuditLogExport(tuple(export)).approved_requests
     assert len(set(racers.paid)) == len(racers.paid)
     assert set(racers.paid) <= log.approved_requests.keys()

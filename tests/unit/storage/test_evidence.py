@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.checkpoints import archive_all
+from tests.support.checkpoints import archive_all, catch_up, installed
 from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
 from replication.errors import VerificationError
 from replication.ordering.application import CommandError
-from replication.schema.epochs import AddExecutor
+from replication.schema.epochs import AddExecutor, RepairClock
 from replication.schema.records import Block, Disclosure, Inline, SaltedDigest
 from replication.storage.database import Store, StoreDamagedError, Write
 from replication.storage.scrubber import scrub
@@ -246,3 +246,14 @@ def test_damaged_time_of_an_approval_is_found_by_the_scrubber(time_ms: int | Non
     builder.store.query("UPDATE proposals SET approved_ms = ? WHERE number = 1", time_ms)
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))
+
+
+def test_state_that_is_fetched_after_a_clock_repair_has_the_lowered_times_of_approvals() -> None:
+    builder = LedgerBuilder()
+    builder.block(after_ms=600_000)
+    builder.approved_permit(builder.request())
+    builder.change(RepairClock())
+    builder.block(after_ms=-600_000)
+    archive_all(builder)
+    store = catch_up(installed(builder), builder)
+    assert store.query("SELECT approved_ms <= ? FROM proposals WHERE number = 1", builder.now_ms) == [(1,)]
