@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -66,7 +67,10 @@ class Archive(Fault):
                 with suppress(RemoteError, ResponseError):  # Other faults may have stopped nodes.
                     if not any(archive.last > earlier for archive in cluster.archives()):
                         evidence = {"text": "x" * 60_000}
-                        await client.propose("release", FILLER_TARGET, evidence, expiry_ms=1, timeout_seconds=2)
+                        node = next((node.voter for node in self.nodes if node.pid is not None), None)
+                        propose = partial(client.propose, "release", FILLER_TARGET, evidence, expiry_ms=1, node=node)
+                        await asyncio.gather(*(propose(timeout_seconds=5) for _ in range(8)), return_exceptions=True)
+                        await asyncio.sleep(0.05)
                         continue
                     if (oldest := (await client.audit_entries(timeout_seconds=2)).items[0]).height > earlier + 1:
                         self.record_effect(f"a node deleted the archived blocks before block {oldest.height}")

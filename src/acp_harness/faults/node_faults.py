@@ -85,7 +85,10 @@ class InProcessFault(ProcessFault):
                 if not self.exit_since_injection(node):
                     self.record_violation(f"{node.voter} kept running after the {self.kind} fault, but must exit")
             await self.observe_node(node)
-            await super().heal_node(node)
+            if self.exit_since_injection(node):
+                await super().heal_node(node)
+            else:  # A node that never stopped must not count as restarted, which would pass for an effect.
+                node.release(self.fault_id)
         await self.observe_node(node)
 
     # The following methods run in the node process.

@@ -60,7 +60,7 @@ def _filling(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
     target = shell_quote(own.directory)
     if not offers[source]:
         return f"No running node has them. Copy their archives from your other storage to {target}."
-    if all(map(os.path.exists, (*offers[source], own.directory))):
+    if all(map(os.path.exists, [*offers[source], Path(own.directory)])):
         return f"Run: cp {' '.join(map(shell_quote, offers[source]))} {target}"
     files = " ".join(f"$HOST:{shell_quote(file)}" for file in offers[source])
     return f"Set HOST to the host of {source}, and run as the node's user on the host of {node}: scp {files} {target}"
