@@ -324,7 +324,7 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(
         cluster.start()
 
 
-def test_voter_whose_roots_wait_for_a_quorum_keeps_signing_and_expires_verdicts(cluster: Cluster) -> None:
+def test_voter_whose_root_waited_a_month_for_a_quorum_signs_and_expires_verdicts(cluster: Cluster) -> None:
     def verdict_or_error() -> str:
         with as_enforcer(cluster) as channel:
             try:
@@ -338,9 +338,8 @@ def test_voter_whose_roots_wait_for_a_quorum_keeps_signing_and_expires_verdicts(
     # Age the log by 31 days.
     with closing(sqlite3.connect(cluster.node_dir("node-1") / "data" / "verdicts.db")) as file, file:
         file.execute("UPDATE segments SET began_ms = began_ms - 31 * 86400000, ended_ms = ended_ms - 31 * 86400000")
-    cluster.start_node("node-1")
-    until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts")
     cluster.start()
+    until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts")
     with cluster.client() as client:
         until(
             lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").verdicts,

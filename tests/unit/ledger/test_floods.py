@@ -141,6 +141,7 @@ def proposals(party: str, take: Callable[[LedgerBuilder, list[Draft], str], None
 
 BYTE_FLOODS: dict[str, Flood] = {
     **{party: partial(proposals, party, take_bytes) for party in PROPOSERS},
+    "voter in invented names": lambda builder: [spend(builder, quotas.path("m1", part)) for part in quotas.Part],
     "votes of approvers": approvers,
     "executor": lambda builder: spend_records(builder, [builder.receipt("x1", builder.proposal())]),
     "changed ballots": lambda builder: spend(builder, quotas.ballot_payer("m2")),

@@ -109,5 +109,6 @@ def for_viewers(findings: Iterable[Finding], voters: Collection[str], down: Coll
             shown.append(Finding(finding.severity, _CONSOLE, finding.message.partition(": ")[0], _RUN_DOCTOR))
         elif counts[subject] <= MAX_FINDINGS_PER_SUBJECT:
             texts = finding.subject, finding.message, finding.advice
-            shown.append(Finding(finding.severity, *(text[:MAX_CHARACTERS] for text in texts)))
+            name, message, advice = (text[:MAX_CHARACTERS] for text in texts)
+            shown.append(Finding(finding.severity, name, message, advice))
     return shown
