@@ -966,7 +966,7 @@ class AsyncClient:
         return (await self._call(messages.ListApproversRequest(), **options)).items
 
     async def limits(self, **options: Unpack[CallOptions]) -> tuple[messages.LimitUsage, ...]:
-        """Return what is used, reserved and left of each limit, as one node reports it.
+        """Return what is used and left of each limit, as one node reports it.
 
         Args:
             **options: The call options `timeout_seconds` and `node`.
