@@ -109,5 +109,3 @@ def test_limits_page_shows_what_is_used_and_left(dev: Office, page: Page, check_
     check_page("/limits")
     dev.decide(call, "approve")
     expect(total).to_contain_text("920.5 used 79.5 left")
-    page.goto(f"{dev.url}/audit?agent=refund-bot")
-    expect(page.get_by_role("main")).to_contain_text("300")

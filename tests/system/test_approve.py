@@ -156,11 +156,18 @@ def test_approve_until_an_earlier_time_supports_no_longer_grant(cluster: Cluster
     assert [cluster.acp("deny", grant).code for grant in grants] == [ExitCode.OK] * 2
 
 
-def test_limits_shows_used_and_left(cluster: Cluster, permits: PermitClient) -> None:
+def test_limit_counts_no_open_review_and_tells_the_approver_of_a_vain_approval(
+    cluster: Cluster, permits: PermitClient
+) -> None:
     assert not request(cluster, permits, "refund", amount=60)
     call = request(cluster, permits, "refund", amount=300)
     assert cluster.acp("policy", "limits").out.split()[-3:] == ["60", "940", "deny"]
-    assert cluster.acp("deny", call).code == ExitCode.OK
+    for _ in range(7):
+        assert not request(cluster, permits, "refund", amount=100)
+    cluster.acp("approve", call, *device(cluster, "anna"))
+    approving = cluster.acp("approve", call, *device(cluster, "bob"))
+    assert approving.code != ExitCode.OK
+    assert "no longer fit a limit" in approving.err
 
 
 def test_unknown_group_fails_in_a_new_stopped_or_running_cluster(cluster: Cluster, tmp_path: Path) -> None:

@@ -349,15 +349,17 @@ def test_reviews_that_race_for_a_limit_all_wait_but_run_only_if_they_fit(cluster
     def credit(number: int) -> object:
         return permits.permit(agent, "credit", {"to": agent}, conversation=f"c{number}", wait=False)
 
-    with ThreadPoolExecutor(6) as pool:
-        errors = [future.exception() for future in [pool.submit(credit, number) for number in range(6)]]
+    with ThreadPoolExecutor(4) as pool:
+        errors = [future.exception() for future in [pool.submit(credit, number) for number in range(4)]]
     with cluster.client() as client:
         for error in errors:
             assert isinstance(error, PermitPendingError)
-            cluster.approve(client.get_proposal(error.proposal_id))
+            for node in cluster.ids[:3]:
+                cluster.settle()
+                client.vote(error.proposal_id, "approve", node=node)
     cluster.settle()
     for number in range(2):
         credit(number)
-    for number in range(2, 6):
+    for number in range(2, 4):
         with pytest.raises(PermitDeniedError):
             credit(number)

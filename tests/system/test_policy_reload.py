@@ -180,7 +180,7 @@ def test_reload_of_a_limit_keeps_its_total_or_reports_a_new_start(cluster: Clust
         """Return the limits that start from zero according to a test of the policy, and then to its reload."""
         tested = cluster.acp("policy", "test", "--policy", str(rules(cluster)), "--from-cluster", "--json").json
         reloaded = cluster.acp("policy", "reload", "--json").json
-        return [tested["new_limits"], *(node["new_limits"] for node in reloaded["nodes"])]
+        return [tested["new_limits"], *(node["new_limits"] for node in reloaded)]
 
     name = f"{rules(cluster).name}:wire"
     write_limit('max = 40, window = "1h"')

@@ -170,7 +170,7 @@ def _describe_review(report: CertificateReport) -> str:
     names = " ".join(
         voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
     )
-    is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED)
+    is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED, TallyCause.LIMIT)
     outcome = report.cause.value if is_canceled else word_for(report.action, report.decision).replace("_", " ")
     return f"{report.proposal_id} {outcome}{names and f' by {names}'}"
 

@@ -226,7 +226,8 @@ class _Review:
         names = ", ".join(name for name in self.decider.names if has_chosen(proposal, name, self.choice))
         note(concat(f"{names} voted {word_for(proposal.action, self.choice)} on {proposal.id}: ", subject))
         if proposal.decided:
-            note(f"{proposal.id} is decided: {label(status.state(proposal)).lower()}.")
+            cause = proposal.tally and status.no_quorum_reason(proposal.tally)
+            note(f"{proposal.id} is decided: {label(status.state(proposal)).lower()}{f' ({cause})' if cause else ''}.")
         else:
             note(f"{proposal.id} is still pending. {awaited or status.describe_missing(proposal)}")
         return proposal
