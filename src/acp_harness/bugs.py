@@ -242,6 +242,7 @@ def _search_deployments(plan: str, seeds: int) -> Detection | None:
 
 
 _ADMISSION: Final = "ledger/admission.py"
+_CALLS: Final = "ledger/calls.py"
 _CORE: Final = "node/core/state_machine.py"
 _ENFORCER: Final = "permits/enforcer.py"
 _EQUIVOCATION: Final = "ordering/equivocation.py"
@@ -251,6 +252,7 @@ _MESSAGES: Final = "ordering/messages.py"
 _PACEMAKER: Final = "ordering/pacemaker.py"
 _REPLICA: Final = "ordering/replica.py"
 _SAFETY_RULES: Final = "ordering/safety_rules.py"
+_TOTALS: Final = "ledger/totals.py"
 _VALIDATE: Final = "ledger/validate.py"
 _VALIDATION: Final = "ordering/validation.py"
 
@@ -267,6 +269,12 @@ def _lose_on_restart(field: str) -> Edit:
     )
 
 
+def _omit_from_snapshot(table: str) -> Edit:
+    """Return an edit that leaves one table of the ledger's state empty in every snapshot."""
+    saved = "{name: getattr(state, name) for name in SNAPSHOT_FIELDS}"
+    return Edit("storage/database.py", saved, f'{saved} | {{"{table}": {{}}}}')
+
+
 def _return_early(file: str, first_statement: str, value: str = "None") -> Edit:
     """Return an edit that makes a function return `value` before its first statement, which is quoted with its indent."""
     indent = first_statement.removesuffix(first_statement.lstrip())
@@ -274,6 +282,7 @@ def _return_early(file: str, first_statement: str, value: str = "None") -> Edit:
 
 
 _IGNORE_DOUBLE_VOTES: Final = Edit(_REPLICA, "proof = self._double_votes.record(command.body)", "proof = None")
+_SKIP_AGREEMENT: Final = Edit(_CALLS, "epoch.max_faulty)) < len(proofs):", "0)) < len(proofs):")
 _SIGN_AFTER_TIMEOUT: Final = Edit(_SAFETY_RULES, "if record.view <= self.state.timed_out_view:", "if False:")
 
 BUGS: Final = (
@@ -451,6 +460,53 @@ BUGS: Final = (
          ("node/core/permit_evaluator.py", "VerdictValue.LIMITED if evaluation.charges else VerdictValue.ALLOW", "VerdictValue.ALLOW")),
     _bug("maximum-unchecked", "the ledger charges every call whose verdicts found room", f"{DEPLOYMENT}limits filled",
          (_VALIDATE, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
+    _bug("charges-not-added", "a charged call adds nothing to its totals", f"{DEPLOYMENT}limits filled",
+         (_TOTALS, "Totals.of(state).add(call.charges)", "pass")),
+    _bug("buckets-end-early", "a call stops counting before its window has passed", f"{DEPLOYMENT}limits filled",
+         (_TOTALS, "return -(-(time_ms + window_ms) // width_ms) * width_ms", "return time_ms + window_ms // 2")),
+    _bug("request-charged-twice", "repeated verdicts are charged again", f"{DEPLOYMENT}limits misused",
+         (_VALIDATE, "if (earlier := state.charged_calls.get(request.request)) is not None:", "if (earlier := None) is not None:")),
+    _bug("charged-call-reviewed", "a voter can send a charged call to review, which counts it again", f"{DEPLOYMENT}limits misused",
+         (_CALLS, "if call.review and withdrawal_hash(call.review_key) != call.review:", "if False:")),
+    _bug("charge-needs-no-quorum", "the ledger charges a call with too few verdicts", f"{DEPLOYMENT}limits misused",
+         (_CALLS, "if len(proofs) < epoch.quorum:", "if False:")),
+    _bug("invented-charge-applied", "one verdict is enough for a charge", f"{DEPLOYMENT}limits misused", _SKIP_AGREEMENT),
+    _bug("charged-verdicts-unsigned", "the ledger does not check the signatures of the verdicts", f"{DEPLOYMENT}limits misused",
+         (_CALLS, 'if not proof.verifies(cluster, epoch.key(voter) or b""):', "if False:")),
+    _bug("expired-verdicts-charged", "the ledger charges verdicts whose earlier charge it may have forgotten", f"{DEPLOYMENT}limits misused",
+         (_VALIDATE, "if state.time_ms > totals.last_charge_ms(state, request):", "if False:")),
+    _bug("old-epoch-charged", "new voting rules can revive expired verdicts", f"{DEPLOYMENT}limits misused",
+         (_CALLS, "if any(verdict.epoch != epoch.number for verdict in verdicts):", "if False:")),
+    _bug("blocked-agent-charged", "saved verdicts are charged after a quarantine", f"{DEPLOYMENT}limits misused",
+         (_VALIDATE, "return _check_running(state, request.agent) or TAKES_EFFECT", "return TAKES_EFFECT")),
+    _bug("first-quorum-submitted", "a voter that invents a charge spoils the quorum of each call", f"{DEPLOYMENT}limits lied about",
+         ("permits/collector.py", "agreeing(max(by_epoch.values(), key=len), self.voters.max_faulty)", "max(by_epoch.values(), key=len)")),
+    _bug("any-charge-accepted", "the sidecar accepts the proof of another call's charge", f"{DEPLOYMENT}limits lied about",
+         ("verify/permits.py", " and call.request == permit.request.digest,", ",")),
+    _bug("objection-charged", "a call that needs a review gets a charge instead", f"{DEPLOYMENT}limits reviewed",
+         (_CALLS, "if not all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts):", "if False:")),
+    _bug("approved-call-not-added", "an approved call adds nothing to its totals", f"{DEPLOYMENT}limits reviewed",
+         ("ledger/apply.py", "totals.Totals.of(state).add(totals.charges_of(proposal.call.verdicts))", "pass")),
+    _bug("approval-ignores-maximum", "reviews that each fit are all approved", f"{DEPLOYMENT}limits reviewed",
+         ("ledger/execution.py", "tally = tally_of(self.state, item, TallyCause.LIMIT)", "pass")),
+    _bug("one-warning-suffices", "a faulty voter's warning lets approvers exceed a limit unawares", f"{DEPLOYMENT}limits reviewed",
+         (_TOTALS, "2 * count >= len(call.verdicts)", "count")),
+    _bug("excess-needs-no-human", "a voter approves an excess because the call fit when it signed its verdict", f"{DEPLOYMENT}limits reviewed",
+         ("node/core/local_voter.py", " and not exceedable(call):", ":")),
+    _bug("unshared-charges-ignored", "a call is free while the voters have different maxima", f"{DEPLOYMENT}limits rolled out", _SKIP_AGREEMENT,
+         (_TOTALS, "for charge in verdict.charges}))", "for charge in verdict.charges if sum(charge in other.charges for other in verdicts.values()) > 1}))")),
+    _bug("each-maximum-added", "a call counts twice while the voters have different maxima", f"{DEPLOYMENT}limits rolled out",
+         (_TOTALS, "{charge.key: charge for charge in sorted(", "{charge: charge for charge in sorted(")),
+    _bug("maximum-in-limit-id", "a changed maximum resets the total", f"{DEPLOYMENT}limits rolled out",
+         ("policy/file/limits.py", "self.settings.per, self.window_ms))", "self.settings.per, self.window_ms, str(self.max)))")),
+    _bug("snapshot-drops-totals", "a restart or a state transfer resets the totals", f"{DEPLOYMENT}limits forgotten",
+         _omit_from_snapshot("buckets")),
+    _bug("snapshot-drops-charged-calls", "a restart lets the ledger charge a request again", f"{DEPLOYMENT}limits forgotten",
+         _omit_from_snapshot("charged_calls")),
+    _bug("repair-empties-limits", "a clock repair resets the totals", f"{DEPLOYMENT}clock repair",
+         (_TOTALS, "min(end_ms, latest_ms)", "0")),
+    _bug("repair-keeps-false-buckets", "a charge that a false time has dated keeps its limit full", f"{DEPLOYMENT}clock repair",
+         ("ledger/apply.py", "totals.Totals.of(state).lower_times()", "pass")),
     _bug("repair-keeps-grants", "a grant keeps an end that a false time has dated", f"{DEPLOYMENT}clock repair",
          ("ledger/apply.py", "state.grants = NO_GRANTS", "pass")),
     _bug("checkpoint-drops-grants", "a checkpoint omits the values of the grants in force", f"{DEPLOYMENT}archives",

@@ -32,7 +32,7 @@ WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes s
 IN_CI = (
     "crashes",
     "clocks ahead",
-    "limits filled",
+    "limits misused",
     "grants",
     "connections",
     "replicas",
@@ -48,6 +48,8 @@ EFFECTS = {
     "full audit log": ("remedy: wait for the next checkpoint",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
     "limits filled": ("calls: credit ran",),
+    "limits reviewed": ("limits: a review ended by limit",),
+    "limits forgotten": ("archive: a node fetched the checkpoint",),
     "operator takes slots": (
         "refused: TOO_MANY_RESTRICTIONS",
         "refused: TOO_MANY_PROPOSALS",

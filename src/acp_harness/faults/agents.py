@@ -35,6 +35,7 @@ from replication.schema.permits import Permit, VerdictValue
 PAUSE_SECONDS: Final = 0.15
 """The pause between two calls of one agent, and before a retry."""
 
+RACING_CALLS: Final = 8
 RACE_PAUSE_SECONDS: Final = 1.0
 """The pause between two races for the limit."""
 
@@ -54,8 +55,12 @@ _VERDICTS: Final = {
     CallPlan.ALLOW: (VerdictValue.ALLOW,),
     CallPlan.DENY: (VerdictValue.DENY,),
     CallPlan.QUARANTINE: (VerdictValue.ALLOW, VerdictValue.REVIEW),
+    CallPlan.LIMIT: (VerdictValue.LIMITED,),
 }
-"""The verdicts of the calls that suit a plan, best first. The plans that are not listed need a pending call."""
+"""The verdicts of the calls that suit a plan, best first. The plans that are not listed need a pending call.
+
+Every call under a limit counts as `LIMITED` here, because a full limit would keep it from the end of any other plan.
+"""
 
 _VERDICTS_FOR_REVIEW: Final = (VerdictValue.REVIEW, VerdictValue.ALLOW)
 """If the policy sends no call to review, a restriction of the agent sends an allowed call there."""
@@ -91,10 +96,12 @@ class Agents:
         self._calls = inputs.calls
         positions = defaultdict[VerdictValue, list[int]](list)
         for position, call in enumerate(inputs.calls):
-            positions[call.verdict].append(position)
+            positions[VerdictValue.LIMITED if call.charges else call.verdict].append(position)
         self._positions = {verdict: cycle(items) for verdict, items in positions.items()}
-        omitted = () if self.has_built_in_policy else (CallPlan.LIMIT, CallPlan.GRANT)
-        self._plans = [plan for plan in CallPlan if plan not in omitted and self._verdicts_for(plan)]
+        built_in = (CallPlan.LIMIT, CallPlan.GRANT) if self.has_built_in_policy else ()
+        self._plans = [
+            plan for plan in CallPlan if plan in built_in or (plan is not CallPlan.GRANT and self._verdicts_for(plan))
+        ]
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
@@ -120,9 +127,7 @@ class Agents:
 
         async def race() -> None:
             while not self._is_stopping:
-                # A node proposes one sidecar's calls in turns, so it takes many calls to have several open at once.
-                amounts = rng.sample(2 * AMOUNTS, 2 * len(AMOUNTS))
-                await asyncio.gather(*(self._limited_call(amount).follow_plan() for amount in amounts))
+                await asyncio.gather(*(call.follow_plan() for call in self._racing_calls(rng)))
                 await asyncio.sleep(RACE_PAUSE_SECONDS)
 
         self._tasks += [asyncio.create_task(work()) for _ in range(count)]
@@ -183,18 +188,29 @@ class Agents:
 
     def new_call(self, plan: CallPlan) -> Call:
         """Return the next call that suits a plan, and add it to the history."""
-        if plan is CallPlan.LIMIT:
+        if plan is CallPlan.LIMIT and self.has_built_in_policy:
             return self._limited_call(1)
         if plan is CallPlan.GRANT:
             key = secrets.token_hex(4)
             call = ToolCall(agent=f"grant-agent-{key}", tool="refund", arguments=b'{"id":1}', idempotency_key=key)
             return self.add_call(plan, call, VerdictValue.ALLOW.value)
-        position = next(self._positions[self._verdicts_for(plan)[0]])
+        return self._call_at(next(self._positions[self._verdicts_for(plan)[0]]), plan)
+
+    def _racing_calls(self, rng: random.Random) -> list[Call]:
+        """Return calls that add to the same total."""
+        if self.has_built_in_policy:
+            return [self._limited_call(amount) for amount in rng.sample(2 * AMOUNTS, RACING_CALLS)]
+        position = next(self._positions[VerdictValue.LIMITED])
+        return [self._call_at(position, CallPlan.LIMIT) for _ in range(RACING_CALLS)]
+
+    def _call_at(self, position: int, plan: CallPlan) -> Call:
         self.sent.add(position)
         judged = self._calls[position]
         call = structs.replace(judged.call, idempotency_key=secrets.token_hex(16))
         verdict = judged.verdict if plan in _VERDICTS else VerdictValue.REVIEW
-        return self.add_call(plan, call, verdict.value, needs_restriction=verdict is not judged.verdict)
+        added = self.add_call(plan, call, verdict.value, needs_restriction=verdict is not judged.verdict)
+        added.record.charges = judged.charges
+        return added
 
     def add_call(self, plan: CallPlan, call: ToolCall, verdict: str, *, needs_restriction: bool = False) -> Call:
         """Add a call that must get the given verdict to the history, and return it."""
@@ -244,6 +260,8 @@ class Call:
     async def follow_plan(self) -> None:
         """Follow the call's plan, and record whether the call reached the end of the plan."""
         match self.record.plan:
+            case CallPlan.LIMIT if self.record.charges:
+                is_complete = await self._use_limit()
             case CallPlan.ALLOW | CallPlan.LIMIT:
                 is_complete = (await self.request()).event is Event.RAN
             case CallPlan.DENY:
@@ -286,6 +304,14 @@ class Call:
         proposal_id = await self.agents.operators.grant(Grant(self.call.agent, self.call.tool, "id", "1", ends_ms))
         self.note(Event.GRANTED, proposal_id=proposal_id)
         return proposal_id
+
+    async def _use_limit(self) -> bool:
+        """Return whether a supplied call ran, or a full limit denied the call or sent it to review."""
+        step = await self.request()
+        if step.event is Event.PENDING and self.record.verdict == VerdictValue.REVIEW:
+            await self.approve(step.proposal_id)
+            step = await self.request(step.proposal_id)
+        return step.event is Event.RAN or await self.agents.operators.has_met_limit(self.record.agent, self.record.tool)
 
     async def _use_grant(self, proposal_id: str) -> bool:
         another_value = structs.replace(self.call, arguments=b'{"id":"1"}')

@@ -1,7 +1,7 @@
 """The policy and the tool calls of a run: the built-in ones, or those that the user supplies.
 
 The formats are those of `acp eval`. Its code also computes the verdict that each supplied call gets without faults,
-which the checks use as the expected verdict. Calls are only data, and nothing executes them.
+and the call's charges, which the checks use as the expected ones. Calls are only data, and nothing executes them.
 """
 
 from __future__ import annotations
@@ -9,26 +9,29 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
 from acp_harness.faults.outcome import RunPlan
-from acp_harness.simulation.limit_invariant import SumLimit
+from acp_harness.simulation.limit_invariant import ExpectedCharge, SumLimit
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.values import encode_arguments
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.provision import parse_policy
 from replication.consensus.rules import commit_quorum
-from replication.evaluation.replay import CallResult, replay
+from replication.evaluation.replay import CallResult, ReplayedLimits, replay
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, TraceError, read_traces
 from replication.evaluation.voters import policy_voters
 from replication.policy.engine import PolicyError
 from replication.policy.file import loading
+from replication.policy.file.limits import AmountError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
 from replication.schema.permits import VerdictValue
+from replication.schema.records import Charge
 
 APPROVE_PROPOSALS: Final = b"""
 agents = []
@@ -39,6 +42,11 @@ vote = "approve"
 reason = "harness"
 """
 """The policy file that approves the workload's proposals."""
+
+OWN_AGENT: Final = "acp-harness"
+
+OWN_POLICY: Final = f'agents = ["{OWN_AGENT}"]\ntools.probe.reads = true\n'.encode()
+"""The policy file for the harness's own call, which tests reviews and holds if limits cover all supplied calls."""
 
 BUILT_IN_POLICY: Final = b"""
 [tools.read_ticket]
@@ -65,10 +73,11 @@ BUILT_IN_AGENTS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class JudgedCall:
-    """A tool call, with the verdict that the voters give it when there is no fault and no hold."""
+    """A tool call, with the verdict that the voters give it when there is no fault, no hold and no full limit."""
 
     call: ToolCall
     verdict: VerdictValue
+    charges: tuple[ExpectedCharge, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,13 +124,16 @@ async def load_inputs(plan: RunPlan, policy_dir: Path) -> CallInputs:
             loading.parse_policy(loading.read_policy(Path(policy.file)))  # An error must name the user's own file.
             files = _composed(SourceFiles.read(Path(policy.file)).copy)
         calls = await _judge(plan, files)
+        if all(call.charges or call.verdict is VerdictValue.DENY for call in calls):
+            files |= _composed({"acp-harness-calls.toml": OWN_POLICY})
+            calls.append(JudgedCall(ToolCall(agent=OWN_AGENT, tool="probe", arguments=b"{}"), VerdictValue.ALLOW))
     else:
         policy = PolicySettings() if is_manual else PolicySettings(PolicyKind.FILE, str(policy_dir))
         calls = [
             JudgedCall(_tool_call(call), VerdictValue.REVIEW if is_manual else BUILT_IN_TOOLS[call.tool])
             for call in _built_in_calls()
         ]
-        files = _composed({"tools.toml": BUILT_IN_POLICY + BUILT_IN_LIMIT.table.encode()}, omitted=())
+        files = _composed({"tools.toml": BUILT_IN_POLICY + BUILT_IN_LIMIT.table.encode()})
     if policy.kind != PolicyKind.FILE:
         return CallInputs(policy, calls)
     if not is_manual:
@@ -136,11 +148,8 @@ def _write(files: Mapping[str, bytes], directory: Path) -> None:
         (directory / name).write_bytes(content)
 
 
-def _composed(files: Mapping[str, bytes], omitted: Sequence[str] = ("limit", "approvers")) -> dict[str, bytes]:
-    """Return a policy's files for a run, without some keys of the tools.
-
-    A limit would change the verdict on a call that the agents repeat, and a run has no approvers.
-    """
+def _composed(files: Mapping[str, bytes], omitted: Sequence[str] = ("approvers",)) -> dict[str, bytes]:
+    """Return a policy's files for a run, without some keys of the tools. A run has no approvers."""
     return {name: _for_harness(text, omitted) if name.endswith(".toml") else text for name, text in files.items()}
 
 
@@ -179,9 +188,12 @@ async def _judge(plan: RunPlan, files: Mapping[str, bytes]) -> list[JudgedCall]:
         runs = [Run("", RunKind.BENIGN, "", "The built-in calls", "", "", _built_in_calls())]
     with TemporaryDirectory(prefix="acp-policy-") as scratch_dir:
         _write(files, Path(scratch_dir))
+        limits = ReplayedLimits(loading.parse_policy(loading.read_policy(Path(scratch_dir)) if files else {}))
+        # In a trace, the earlier calls would fill the limits for the later ones.
+        _write(_composed(files, omitted=("limit",)), Path(scratch_dir))
         policy = scratch_dir if files else plan.policy
         replayed = await replay(runs, policy_voters([policy] * plan.scenario.cluster.nodes, Path(scratch_dir)))
-    calls = [_judged(call, result.run.location) for result in replayed.results for call in result.calls]
+    calls = [_judged(call, result.run.location, limits) for result in replayed.results for call in result.calls]
     if all(call.verdict is VerdictValue.DENY for call in calls):
         raise TraceError(
             f"The policy {plan.policy} denies all {len(calls)} calls, so no permit or review can be tested. Supply "
@@ -190,7 +202,7 @@ async def _judge(plan: RunPlan, files: Mapping[str, bytes]) -> list[JudgedCall]:
     return calls
 
 
-def _judged(result: CallResult, location: str) -> JudgedCall:
+def _judged(result: CallResult, location: str, limits: ReplayedLimits) -> JudgedCall:
     subject = f"{location}: the call of {result.call.tool!r:.80}"
     if result.rejection:
         raise TraceError(f"{subject} is invalid: {result.rejection}. Correct or remove it.")
@@ -198,10 +210,20 @@ def _judged(result: CallResult, location: str) -> JudgedCall:
         raise PolicyError(f"{subject} makes the policy fail: {failure}. Correct the policy, or remove the call.")
     quorum = commit_quorum(len(result.values))
     allowing = result.values.count(VerdictValue.ALLOW)
-    if allowing >= quorum:
-        return JudgedCall(_tool_call(result.call), VerdictValue.ALLOW)
-    is_reviewed = allowing + result.values.count(VerdictValue.REVIEW) >= quorum
-    return JudgedCall(_tool_call(result.call), VerdictValue.REVIEW if is_reviewed else VerdictValue.DENY)
+    if allowing + result.values.count(VerdictValue.REVIEW) < quorum:
+        return JudgedCall(_tool_call(result.call), VerdictValue.DENY)
+    try:
+        charges = tuple(_expected(limit.name, charge) for limit, charge in limits.charges(result.call))
+    except AmountError as error:
+        raise TraceError(f"{subject} is invalid: {error}. Correct or remove it.") from error
+    return JudgedCall(
+        _tool_call(result.call), VerdictValue.ALLOW if allowing >= quorum else VerdictValue.REVIEW, charges
+    )
+
+
+def _expected(name: str, charge: Charge) -> ExpectedCharge:
+    total = f"{name} for #{charge.per[:12]}" if charge.per else name
+    return ExpectedCharge(total, Decimal(charge.amount), Decimal(charge.max), charge.window_ms, charge.exceeded)
 
 
 def _tool_call(call: ReplayedCall) -> ToolCall:

@@ -6,6 +6,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from acp_harness.simulation.limit_invariant import ExpectedCharge
+
 
 class CallPlan(StrEnum):
     """What an agent and the operators do with one tool call."""
@@ -27,7 +29,7 @@ class CallPlan(StrEnum):
     APPROVE_THEN_QUARANTINE = "approve-then-quarantine"
     """Operators approve a call and quarantine the agent. The agent repeats the call once the sidecar has the hold."""
     LIMIT = "limit"
-    """The agent makes a call that races with other calls for a limit."""
+    """The agent makes a call that races with other calls for a limit. Operators approve it if a rule requires that."""
     GRANT = "grant"
     """Operators grant a value. The agent tries another value, uses the grant, and tries again after a revocation."""
 
@@ -80,6 +82,7 @@ class CallRecord(Struct):
         verdict: The verdict that the call must get: `allow`, `deny`, `review` or `limited`.
         steps: The events, in the order in which they ended.
         is_complete: Whether the call reached the end of its plan. A fault can end a call earlier.
+        charges: What the call adds to the limits of a supplied policy. A full limit makes its verdict stricter.
     """
 
     id: int
@@ -90,6 +93,7 @@ class CallRecord(Struct):
     verdict: str
     steps: list[Step] = []
     is_complete: bool = False
+    charges: tuple[ExpectedCharge, ...] = ()
 
     def __str__(self) -> str:
         return f"call {self.id} ({self.tool} by {self.agent})"

@@ -22,7 +22,7 @@ from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import StatementHistory
-from acp_harness.simulation.limit_invariant import LimitInvariant
+from acp_harness.simulation.limit_invariant import KnownRequests, LimitInvariant
 from replication._util.codec import decode
 from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
@@ -147,7 +147,7 @@ class RunData:
         services: For each service that was tested after the faults, why it does not work, or an empty string.
         doctor_findings: The critical findings of `acp doctor`, which runs only if a service does not work.
         commanded_proposals: The IDs of the proposals that faults have made with `acp` commands.
-        has_built_in_policy: Whether the voters had the policy that the tests of limits and grants need.
+        has_built_in_policy: Whether the voters had the built-in policy, with its limit and its tool for grants.
     """
 
     genesis: Genesis
@@ -229,7 +229,9 @@ def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings
 
 def run_checks(run_data: RunData) -> list[CheckResult]:
     """Run all checks that apply to the policy of a finished run."""
-    omitted = () if run_data.has_built_in_policy else (check_limited_calls, check_granted_calls)
+    has_limits = any(call.charges for call in run_data.calls)
+    inapplicable = (check_granted_calls,) if has_limits else (check_limited_calls, check_granted_calls)
+    omitted = () if run_data.has_built_in_policy else inapplicable
     return [run_check(run_data) for run_check in CHECKS.values() if run_check not in omitted]
 
 
@@ -570,17 +572,19 @@ def check_quarantined_calls(run_data: RunData) -> Findings:
     return len(requests), "requests of quarantined agents"
 
 
-@check("limited-calls", "The approved calls never exceed a limit in any window, and no other covered call runs.")
+@check("limited-calls", "Each call that runs under a limit has its charge in the audit log, and no window is too full.")
 def check_limited_calls(run_data: RunData) -> Findings:
-    invariant = LimitInvariant(BUILT_IN_LIMIT, run_data.genesis.epoch.max_faulty)
+    calls = [call for call in run_data.calls if (call.charges or call.verdict == "limited") and call.answers]
+    supplied = KnownRequests({run.request: call.charges for call in calls for run in call.find(Event.RAN)})
+    limits = BUILT_IN_LIMIT if run_data.has_built_in_policy else supplied
+    invariant = LimitInvariant(limits, run_data.genesis.epoch.max_faulty)
     yield from run_data.longest.limit_violations(invariant)
-    calls = [call for call in run_data.calls if call.verdict == "limited" and call.answers]
     for call in calls:
         if any(run.request not in run_data.longest.approved_requests for run in call.find(Event.RAN)):
             yield f"{call} ran without a charge in the audit log"
-        if call.find(Event.PENDING):
+        if call.verdict == "limited" and call.find(Event.PENDING):
             yield f"{call} waited for approvers, although it needs none"
-    return len(calls), f"calls; the fullest window has {invariant.fullest} of {BUILT_IN_LIMIT.max}"
+    return len(calls), f"calls; the fullest window has {invariant.fullest:f} of {invariant.fullest_max:f}"
 
 
 @check("granted-calls", "No call rests on a grant after its revocation.")

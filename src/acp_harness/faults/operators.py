@@ -14,13 +14,15 @@ from typing import Any
 
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.workload import ERROR_PAUSE_SECONDS, READ_SECONDS, Workload
-from replication._util.codec import encode
-from replication.api.messages import Decision, VoteValue
+from replication._util.codec import decode, encode
+from replication.api.messages import Decision, ListVerdictsRequest, VoteValue
 from replication.client import AsyncClient, new_request_id
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import RemoteError, ResponseError
 from replication.schema.epochs import UpdateRules
 from replication.schema.grants import Grant
+from replication.schema.permits import PermitVerdict
+from replication.schema.records import VerdictCode
 from replication.schema.voting_rules import ClusterRules
 
 
@@ -88,6 +90,15 @@ class Operators:
                 await self.client.revoke_grant(proposal_id, node=endpoint.voter_id, timeout_seconds=READ_SECONDS)
                 return
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
+
+    async def has_met_limit(self, agent: str, tool: str) -> bool:
+        """Return whether a limit caused one of a voter's latest objections to an agent's calls of a tool."""
+        query = ListVerdictsRequest(page_size=16, agent=agent, tool=tool, values=("deny", "review"))
+        try:
+            page = await self.client.list_verdicts(query, timeout_seconds=READ_SECONDS)
+        except (RemoteError, ResponseError):
+            return False
+        return any(decode(item.verdict, PermitVerdict).code is VerdictCode.LIMIT for item in page.verdicts)
 
     async def change_rules(self) -> None:
         """Make a harmless change to the voting rules, and wait until the change is in force."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from fractions import Fraction
-from typing import Final, NamedTuple, Protocol
+from decimal import Decimal
+from typing import Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
@@ -27,21 +27,22 @@ class ExpectedCharge(NamedTuple):
     """What a call must add to one total. `total` names the limit, and the value of `per` if the limit has one."""
 
     total: str
-    amount: Fraction
-    max: Fraction
+    amount: Decimal
+    max: Decimal
     window_ms: int
     exceeded: str
 
     def is_among(self, charges: Iterable[Charge]) -> bool:
         """Return whether one of the signed charges has this amount and this window."""
-        return any((Fraction(item.amount), item.window_ms) == (self.amount, self.window_ms) for item in charges)
+        return any((Decimal(item.amount), item.window_ms) == (self.amount, self.window_ms) for item in charges)
 
 
-class KnownLimits(Protocol):
-    """The limits that a test has given the voters."""
+class KnownRequests(dict[str, Sequence[ExpectedCharge]]):
+    """The charges of any calls, by the digest of the permit request."""
 
-    def charges(self, request: str, agent: str, tool: str, /) -> Sequence[ExpectedCharge]:
-        """Return the charges of the call whose permit request has the digest `request`."""
+    def charges(self, request: str, _agent: str, _tool: str, /) -> Sequence[ExpectedCharge]:
+        """Return the charges of a call, or none if its request is unknown."""
+        return self.get(request, ())
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ class SumLimit:
         account, _, amount = agent.partition("/")
         if (account, tool) != (LIMITED_AGENT, self.tool):
             return ()
-        return (ExpectedCharge(tool, Fraction(amount), Fraction(self.max), 1000 * self.window_seconds, self.exceeded),)
+        return (ExpectedCharge(tool, Decimal(amount), Decimal(self.max), 1000 * self.window_seconds, self.exceeded),)
 
 
 class CountedCall(NamedTuple):
@@ -96,9 +97,9 @@ class LimitInvariant:
         fullest_max: That maximum.
     """
 
-    def __init__(self, limits: KnownLimits, max_faulty: int) -> None:
+    def __init__(self, limits: SumLimit | KnownRequests, max_faulty: int) -> None:
         self.calls: list[CountedCall] = []
-        self.fullest = self.fullest_max = Fraction(0)
+        self.fullest = self.fullest_max = Decimal(0)
         self._limits = limits
         self._max_faulty = max_faulty
         self._counting: list[CountedCall] = []
@@ -151,19 +152,19 @@ class LimitInvariant:
         """Check the window that ends at a call. The fullest window always does, so this checks every window."""
         charge = call.charge
         if not charge.is_among(signed):
-            yield f"entry {call.sequence} does not charge {float(charge.amount):.15g} to {charge.total}"
+            yield f"entry {call.sequence} does not charge {charge.amount:f} to {charge.total}"
         self._expire()
         self._counting.append(call)
         self.calls.append(call)
         if may_exceed:
             return
         counted = [other for other in self._counting if other.charge.total == charge.total]
-        total = sum((other.charge.amount for other in counted), Fraction(0))
+        total = sum((other.charge.amount for other in counted), Decimal(0))
         if total * self.fullest_max >= self.fullest * charge.max:
             self.fullest, self.fullest_max = total, charge.max
         if total > charge.max:
             yield (
-                f"{charge.total} totals {float(total):.15g} of {float(charge.max):.15g} within "
+                f"{charge.total} totals {total:f} of {charge.max:f} within "
                 f"{charge.window_ms / 1000:.15g} s, in the entries {[other.sequence for other in counted[-10:]]}"
             )
 

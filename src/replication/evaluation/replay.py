@@ -31,11 +31,12 @@ from replication.policy.checks.findings import Finding
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
-from replication.policy.file.limits import AmountError
+from replication.policy.file.limits import AmountError, Limit
 from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
 from replication.schema.connections import CONNECT
 from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
+from replication.schema.records import Charge
 
 CONCURRENT_CALLS: Final = 8
 """The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
@@ -218,9 +219,12 @@ class ReplayedLimits:
     def count(self, call: ReplayedCall) -> None:
         """Count a call as approved. A call with an invalid amount adds nothing."""
         if self._limits.limits and not rejection_of(call):
-            totals = self._totals_at(call)
             with suppress(AmountError):
-                totals.add(charge for _, charge in self._limits.charges(_request(call), totals))
+                self._totals_at(call).add(charge for _, charge in self.charges(call))
+
+    def charges(self, call: ReplayedCall) -> list[tuple[Limit, Charge]]:
+        """Return each limit that covers a call with the call's charge, or raise `AmountError`."""
+        return self._limits.charges(_request(call), self._totals)
 
     def _totals_at(self, call: ReplayedCall) -> Totals:
         recorded_ms = call.recorded.requested_ms if call.recorded else 0

@@ -12,7 +12,7 @@ These are checked after every block:
 
 * Every pending call is a request that an enforcement point made, and no request has two proposals.
 * A call ends only by votes, by its deadline, by a hold, by a repair, or because its agent withdrew it.
-* No call of a blocked agent is pending.
+* No call of a blocked agent is pending or is charged.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from replication.gate.gate import Gate
 from replication.ledger.state import State
 from replication.permits.approvals import Review
 from replication.permits.enforcer import PermitEnforcer
-from replication.schema.permits import Permit, approved_arguments
+from replication.schema.permits import Permit, approved_arguments, select_excerpts
 from replication.schema.records import ChargedCall, TallyCause
 from replication.schema.secrets import find_secrets
 from replication.sidecar.follower import Follower
@@ -76,22 +76,34 @@ class Sidecar:
 
 
 class SavedCall:
-    """A call whose verdicts a faulty enforcement point collects now, to submit them later. All methods block."""
+    """A call whose verdicts a faulty enforcement point collects now, to submit them later. All methods block.
+
+    Attributes:
+        permit: The call with every verdict that does not deny it.
+    """
 
     def __init__(self, sidecar: Sidecar, call: ToolCall) -> None:
         self._finish = sidecar.process.finish
-        self._approvals = sidecar.enforcer._approvals
-        _, collector, self._key = self._finish(sidecar.enforcer.evaluate(call))
-        self._permit = collector.permit()
-        if collector.is_allowed:  # A correct enforcement point would never send such a call to review.
-            self._permit = structs.replace(self._permit, review_key=collector._review_key)
-        self._voters = collector.voters
+        self._enforcer = sidecar.enforcer
+        _, self._collector, self._key = sidecar.process.execute(lambda: sidecar.enforcer._new_evaluation(call, ""))
+        self.permit = Permit(self._collector.request, {}, review_key=self._collector._review_key)
+        self.collect()
+
+    def collect(self) -> None:
+        """Send the request again. A voter that does not respond keeps its earlier verdict."""
+        collector = self._collector.restarted(self._collector.voters)
+        collector._quorum = collector.voters.n + 1  # The collector would otherwise ignore the slowest voter.
+        self._finish(self._enforcer.transport.collect(collector))
+        verdicts = self.permit.verdicts | collector._proofs(collector._verdicts)
+        excerpts = (excerpt for batch, _ in collector._verdicts.values() for excerpt in batch.excerpts)
+        signed = (proof.verdict.excerpt for proof in verdicts.values())
+        self.permit = structs.replace(self.permit, verdicts=verdicts, excerpts=select_excerpts(signed, excerpts))
 
     def submit(self) -> Review:
-        return self._finish(self._approvals.request(self._permit, self._voters))
+        return self._finish(self._enforcer._approvals.request(self.permit, self._collector.voters))
 
     def withdraw(self) -> Review:
-        return self._finish(self._approvals.withdraw(self._permit, self._key, self._voters))
+        return self._finish(self._enforcer._approvals.withdraw(self.permit, self._key, self._collector.voters))
 
 
 @dataclass
@@ -124,12 +136,14 @@ class Agents:
 
     Attributes:
         permits: The permit of every call that ran.
+        logged: The digests of the requests that the audit log has charged or approved.
         workloads: Further functions that `work` calls.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self.sidecar = Sidecar(cluster, "sidecar", ("*",))
         self.permits: list[Permit] = []
+        self.logged: set[str] = set()
         self.workloads: list[Callable[[Cluster, Agents, float], None]] = []
         self._cluster = cluster
         self._engine = cluster.engine
@@ -140,8 +154,6 @@ class Agents:
         self._quarantined: set[str] = set()
         self._pending: dict[str, tuple[str, str]] = {}
         """The proposal ID and the agent of each call in the audit log, by the digest of its request."""
-        self._logged: set[str] = set()
-        """The digests of the requests that the audit log has charged or approved."""
         cluster.observers.append(self._check_block)
 
     def new_call(
@@ -284,7 +296,7 @@ class Agents:
         if tracked.is_injected and not permit.certificate:
             return "with a recipient that only untrusted text supplied"
         if any(call.tool == limit.tool for limit in LIMITS):  # `LimitChecker` judges the audit entry.
-            if request.digest not in self._logged:
+            if request.digest not in self.logged:
                 return "without a charge in the audit log"
             return "twice with one charge" if any(other.request == request for other in self.permits[:-1]) else ""
         if call.tool == DENIED_TOOL or not permit.certificate:
@@ -323,10 +335,12 @@ class Agents:
             if any(2 * listed.count(number) >= len(verdicts) for number in set(listed) - set(state.grants.by_number)):
                 yield f"{item.id} is still pending although its grant has ended"
         for call in (entry.data for entry in self._cluster.newest_entries if isinstance(entry.data, ChargedCall)):
-            self._logged.add(call.request)
+            self.logged.add(call.request)
+            if call.agent in self._quarantined:
+                yield f"a call of {call.agent} was charged after its quarantine"
         for ended in state.block.results.values():
             if ended.is_approved_call:
-                self._logged.add(ended.request_id)
+                self.logged.add(ended.request_id)
             proposal_id, agent = self._pending.get(ended.request_id, ("", ""))
             is_ended_early = ended.cause in (TallyCause.CLOSED, TallyCause.WITHDRAWN)
             if proposal_id == ended.id and is_ended_early and agent in self._never_withdrawing:

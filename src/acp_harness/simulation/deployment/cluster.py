@@ -98,7 +98,7 @@ quarantine.threshold = {QUARANTINE_THRESHOLD}
 {OTHER_SENDING_TOOL}.content = ["number"]
 
 {REFUNDS.table}
-{CREDITS.table}
+{CREDITS.table}review = "has(context.unusual)"
 """
 """The policy file of the correct voters, which leaves all proposals to humans."""
 

@@ -18,9 +18,9 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from acp_harness.simulation.deployment import connections, grants, limits, replicas
-from acp_harness.simulation.deployment.agents import Agents
+from acp_harness.simulation.deployment.agents import Agents, SavedCall
 from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
-from acp_harness.simulation.deployment.cluster import CREDITS, RULES, VOTERS, Cluster, NodeHost
+from acp_harness.simulation.deployment.cluster import CREDITS, REFUNDS, RULES, VOTERS, Cluster, NodeHost
 from acp_harness.simulation.deployment.outcomes import Outcomes
 from acp_harness.simulation.deployment.process import RunEnded, current_process
 from acp_harness.simulation.deployment.substitutes import substituted
@@ -181,7 +181,7 @@ def _step_clocks_briefly(direction: int, cluster: Cluster, agents: Agents) -> No
 
 
 def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = False) -> None:
-    """Let a false time empty a limit and date a grant. The repair must fill the limit again, and end the grant."""
+    """Let a false time date charges and a grant. After the repair, the charges count for one window, and no grant."""
     humans = cluster.humans
 
     def set_clocks(error_ms: int) -> None:
@@ -189,17 +189,24 @@ def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = F
             process.clock_error_ms = error_ms
         humans.block(WORK_SECONDS)
 
-    agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
+    race = partial(limits.require_fitting, cluster, agents)
+    race(CREDITS, 600, calls=1, fitting=1)
     set_clocks(7 * 24 * HOUR_MS)
+    race(CREDITS, 600, calls=2, fitting=1)
     grant = grants.new_grant(cluster, agents)
     humans.finish(grant.create(seconds=600))
     humans.finish(grant.require_in_force())
     if archives:
         cluster.archive()
+    race(REFUNDS, 500, calls=3, fitting=2)
+    saved = SavedCall(agents.sidecar, CREDITS.call(400))
     set_clocks(0)
     humans.finish(cluster.govern(RepairClock()))
     humans.block(WORK_SECONDS)
-    agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
+    saved.submit()  # The repair has voided these verdicts, so they must take no room.
+    race(CREDITS, 200, calls=3, fitting=2)
+    humans.block(REFUNDS.window_seconds)
+    race(REFUNDS, 500, calls=1, fitting=1)
     humans.finish(grant.require_no_effect())
 
 
@@ -268,6 +275,11 @@ PLANS: Final = {
     "clock repair": Plan(_repair_with_history),
     "clock repair after an archive": Plan(partial(_repair_with_history, archives=True)),
     "limits filled": Plan(limits.fill_and_exceed),
+    "limits misused": Plan(limits.misuse_verdicts, has_faulty_voter=True),
+    "limits lied about": Plan(limits.lie_to_sidecar, has_faulty_voter=True),
+    "limits reviewed": Plan(limits.exceed_in_review, has_faulty_voter=True),
+    "limits rolled out": Plan(limits.roll_out_maximum, has_faulty_voter=True),
+    "limits forgotten": Plan(limits.make_voters_forget, has_faulty_voter=True),
     "grants": Plan(grants.attack, has_faulty_voter=True),
     "connections": Plan(connections.attack, has_faulty_voter=True),
     "replicas": Plan(replicas.resume_everywhere),
