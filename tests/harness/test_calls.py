@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,14 @@ import pytest
 from tests.support.scenario_runs import ScenarioRun
 
 from acp_harness.__main__ import main
-from acp_harness.faults.call_inputs import load_inputs
+from acp_harness.faults.call_inputs import OWN_AGENT, load_inputs
 from acp_harness.faults.checks import check_service, run_checks
 from acp_harness.faults.outcome import RunResult, Status, evaluate_run
 from acp_harness.faults.report import RunView, write_report
 from acp_harness.faults.runner import plan_run
 from acp_harness.faults.scenario import find_scenario
 from acp_harness.faults.settings import Expectations
+from acp_harness.simulation.limit_invariant import ExpectedCharge
 from replication.policy.file.loading import parse_policy, read_policy
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -104,7 +106,7 @@ def test_report_shows_calls_with_escaped_arguments(tmp_path: Path) -> None:
 
 
 def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) -> None:
-    omitted = 'tools.search.limit = { max = 1, window = "1h" }\ntools.search.approvers = { group = "x", count = 1 }'
+    omitted = 'tools.search.approvers = { group = "x", count = 1 }'
     (tmp_path / "mine.toml").write_text(POLICY + omitted)
     (tmp_path / "calls.jsonl").write_text(trace("search", "erase"))
     scenario = find_scenario("coordinator-killed")
@@ -118,6 +120,33 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
     assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
 
 
+def test_supplied_limit_stays_in_force_and_changes_no_expected_verdict(tmp_path: Path) -> None:
+    (tmp_path / "mine.toml").write_text(POLICY + 'tools.search.limit = { max = 1, window = "1h" }')
+    (tmp_path / "calls.jsonl").write_text(trace("search", "search", "erase"))
+    scenario = find_scenario("coordinator-killed")
+    plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])
+    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
+    limited = ("support", "allow", (ExpectedCharge("mine.toml:search", Decimal(1), Decimal(1), 3_600_000, "deny"),))
+    calls = [(judged.call.agent, judged.verdict.value, judged.charges) for judged in inputs.calls]
+    assert calls == [limited, limited, ("support", "deny", ()), (OWN_AGENT, "allow", ())]
+    inputs.write_policy()
+    supplied = parse_policy(read_policy(tmp_path / "policy")).select("support")
+    assert supplied is not None
+    assert [limit.max for limit in supplied.content.tools["search"].limits] == [1]
+
+
+@pytest.mark.parametrize(
+    ("event", "status"), [("ran", Status.FAILED), ("denied", Status.PASSED), ("pending", Status.PASSED)]
+)
+def test_call_under_a_supplied_limit_may_be_refused_but_never_runs_uncharged(event: str, status: Status) -> None:
+    run = ScenarioRun()
+    run.call("allow", event, proposal_id="")
+    run.calls[-1].charges = (ExpectedCharge("mine.toml:refund", Decimal(1), Decimal(3), 1000, "review"),)
+    results = {check.name: check.status for check in run_checks(run.run_data(has_built_in_policy=False))}
+    assert results.pop("limited-calls") is status
+    assert Status.FAILED not in results.values()
+
+
 @pytest.mark.parametrize(
     ("policy", "calls", "code"),
     [
@@ -129,8 +158,9 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
         (POLICY, "", "TRACE_INVALID"),
         (POLICY, trace("search")[:-9], "TRACE_INVALID"),
         (DENY_ALL, trace("search"), "TRACE_INVALID"),
+        (POLICY + 'tools.search.limit = { sum = "args.n", max = 1, window = "1h" }', trace("search"), "TRACE_INVALID"),
     ],
-    ids=["no-policy", "not-toml", "not-cel", "rule-fails", "no-calls", "empty", "truncated", "all-denied"],
+    ids=["no-policy", "not-toml", "not-cel", "rule-fails", "no-calls", "empty", "truncated", "all-denied", "no-amount"],
 )
 def test_run_with_bad_input_fails_before_it_writes_anything(
     policy: str | None, calls: str | None, code: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

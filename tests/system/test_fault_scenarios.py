@@ -130,6 +130,41 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     assert not Path("executed").exists()
 
 
+@pytest.mark.parametrize(
+    ("rule", "exceeded", "bug"),
+    [
+        ("", "deny", ""),
+        ("", "review", ""),
+        ("review = true", "deny", ""),
+        ("review = true", "review", ""),
+        ("", "deny", "limited-signed-as-allow"),
+        ("", "deny", "charges-not-added"),
+        ("review = true", "deny", "approved-call-not-added"),
+    ],
+)
+def test_supplied_limit_fails_the_run_only_if_the_cluster_ignores_it(
+    rule: str, exceeded: str, bug: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The limit covers every supplied call, and is full after a moment."""
+    limit = f'limit = {{ max = 3, window = "1d", exceeded = "{exceeded}" }}'
+    (tmp_path / "mine.toml").write_text(f'[tools.Bash]\ncontent = ["command"]\n{limit}\n{rule}\n')
+    (tmp_path / "calls.jsonl").write_text(json.dumps({"command": "true", "label": "ordinary"}))
+    options = (
+        "--policy",
+        tmp_path / "mine.toml",
+        "--calls",
+        tmp_path / "calls.jsonl",
+        *(("--bug", bug) if bug else ()),
+    )
+    _, run = run_scenario(capsys, "storage-lost-wal", *options, "--output-dir", tmp_path / "run")
+    checks = {check["name"]: check for check in run["checks"]}
+    assert {name for name, check in checks.items() if check["status"] != "passed"} == (
+        {"limited-calls"} if bug else set()
+    )
+    assert run["status"] == ("failed" if bug else "passed")
+    assert bug or checks["limited-calls"]["detail"].endswith("3 of 3")
+
+
 def test_link_down_scenario_passes_with_network_namespaces(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
 ) -> None:

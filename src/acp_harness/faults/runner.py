@@ -185,7 +185,7 @@ async def _run_and_check(
         successor = await recovery.run_successor(run, last_state, loss, inputs, progress)
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
-        progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} supplied calls")
+        progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} distinct calls")
     progress("running checks", transient=True)
     checks = await asyncio.to_thread(run_checks, run_data)
     for check in await asyncio.to_thread(run_checks, successor) if successor else ():

@@ -199,6 +199,8 @@ def lie_to_sidecar(cluster: Cluster, agents: Agents) -> None:
         return await true_charge(service, agents.permits[-1] if current_process().name == faulty else permit)
 
     for lie in patch.object(Limits, "apply", apply), patch.object(ApprovalService, "_charge", charge):
+        # The faulty voter is then among the first three that respond.
+        cluster.network.stall(cluster.nodes[cluster.rng.choice(cluster.correct)].process, agents.sidecar.process, 2)
         with lie:
             require_fitting(cluster, agents, REFUNDS, 50, calls=24, fitting=20)
         cluster.humans.block(REFUNDS.window_seconds + 1)

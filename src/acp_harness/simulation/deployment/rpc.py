@@ -62,6 +62,10 @@ class RpcNetwork:
         self._last_arrival_us[source, target] = arrival_us
         target.call_at(arrival_us / 1e6, receive, *arguments, context=Context())
 
+    def stall(self, source: Process, target: Process, seconds: int) -> None:
+        """Let a link deliver no further message for some time."""
+        self._last_arrival_us[source, target] = self.engine.now_us + 1_000_000 * seconds
+
     def isolate(self, process: Process) -> None:
         """Reset the connections of a process, and refuse new ones."""
         self._isolated.add(process)
