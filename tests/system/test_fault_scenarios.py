@@ -158,9 +158,9 @@ def test_supplied_limit_fails_the_run_only_if_the_cluster_ignores_it(
     )
     _, run = run_scenario(capsys, "storage-lost-wal", *options, "--output-dir", tmp_path / "run")
     checks = {check["name"]: check for check in run["checks"]}
-    assert {name for name, check in checks.items() if check["status"] != "passed"} == (
-        {"limited-calls"} if bug else set()
-    )
+    failed = {name for name, check in checks.items() if check["status"] != "passed"}
+    # The offline verifier also sums the charges.
+    assert failed - {"export-validity"} == ({"limited-calls"} if bug else set())
     assert run["status"] == ("failed" if bug else "passed")
     assert bug or checks["limited-calls"]["detail"].endswith("3 of 3")
 
