@@ -144,7 +144,7 @@ class PermitError(ReplicationError, reason="NO_PERMIT"):
 class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
     """The voters or approvers denied the tool call, a hold blocks the agent, or a presented permit is invalid.
 
-    Repeating the call does not help. The message and `reasons` explain the denial.
+    Repeating the call does not help, except after a `ReviewExpiredError`. The message and `reasons` explain the denial.
     """
 
 

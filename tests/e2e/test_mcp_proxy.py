@@ -204,8 +204,9 @@ def test_proxy_and_hook_without_a_slot_tell_the_model_to_retry(
     fill_slots(PermitClient(sidecar.address, token), proxy.agent)
     refused = proxy.request("tools/call", name="pay", arguments=RISKY)
     assert (outcome(refused), proxy.call(SMALL)) == ("denied", "ran")
-    event = {"hook_event_name": "PreToolUse", "session_id": "s", "tool_name": "pay", "tool_input": RISKY, "cwd": "/"}
-    hook = ask(sidecar.address, "/v1/hooks/claude-code", event, token=token)
+    event = {"hook_event_name": "PreToolUse", "session_id": "s", "tool_name": "pay", "tool_input": RISKY}
+    body = {"project": "/", "cwd": "/", "paths": {}, "event": event}
+    hook = ask(sidecar.address, "/v1/hooks/claude-code", body, token=token)
     assert all("retry later" in str(result) for result in (refused, hook.json))
 
 

@@ -176,6 +176,11 @@ def test_verdict_code_with_any_text_of_the_policy_depends_only_on_its_answer(tex
     assert not PermitVerdict.to(call(), 1, VerdictValue.ERROR, text, VerdictCode.POLICY_FAILED).is_unauthorized
 
 
+@pytest.mark.parametrize("answer", [Answer.DENY, Answer.REVIEW])
+def test_verdict_on_an_excess_has_the_code_limit(evaluator: PermitEvaluator, answer: Answer) -> None:
+    assert evaluator.verdict(call(), Evaluation(answer, excess=(0,)), NOW).code is VerdictCode.LIMIT
+
+
 def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:
     builder = LedgerBuilder()
     request = call()
