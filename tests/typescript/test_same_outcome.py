@@ -119,7 +119,8 @@ def test_call_without_a_slot_is_a_denial_for_the_model(node: Node, sidecar: Runn
     fill_slots(PermitClient(node.address, token), "crowded")
     (result,) = node.result("calls.js", [call("protect", "crowded", '{"amount": 2000}')], ACP_SIDECAR_TOKEN=token)
     assert result["code"] == "REVIEW_EXPIRED"
-    assert from_messages([{"role": "tool", "name": "lookup", "content": result["message"]}]).last.tool == ""
+    (entry,) = from_messages([{"role": "tool", "name": "lookup", "content": result["message"]}])
+    assert entry.tool == ""
 
 
 @pytest.mark.parametrize("agent", [AGENT, f"{AGENT}/a&b", "", "no name", "agent-8"])

@@ -186,6 +186,7 @@ def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
 
 def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verdicts(page: Page) -> None:
     builder = LedgerBuilder(key=real_key)
+    grant = builder.granted()
     request = builder.request()
     excerpt = excerpt_of(request, explanation("Request: pay the rent"))
     verdicts = (
@@ -197,15 +198,18 @@ def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verd
             position=(0, 0),
             excerpt=excerpt,
             shadow=VerdictValue.DENY,
-            grants=(7,),
+            grants=(1,),
             code=VerdictCode.LIMIT,
         ),
     )
     proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
     proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))
     builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
+    canceled = builder.pending_call(builder.with_grant(builder.reviewed(builder.request()), 1, "m1 m2"))
+    builder.block(builder.batch(canceled), builder.sign("m1", Revoke, proposal_id=grant))
     texts = certificates(builder)
-    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved"]
+    decisions = [python_decision(builder, text) for text in texts]
+    assert page(builder, texts)[0] == decisions == ["approved", "approved", "no_quorum"]
 
 
 def test_verify_page_matches_python_verifier_on_grants(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:

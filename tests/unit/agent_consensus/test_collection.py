@@ -143,6 +143,7 @@ def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() ->
 @pytest.mark.parametrize(("agent", "tool"), [("agent-7", "lookup"), ("crew/Billing Agent", "lookup"), ("a", "look up")])
 def test_refusal_in_tool_message_is_result_of_no_tool(kind: type[PermitError], agent: str, tool: str) -> None:
     error = permit_error(kind, agent, tool, "a reason")
+    assert not str(error).startswith("no permit"), "the phrase itself is recognized"
     assert_supplies_no_origin(error)
 
 
