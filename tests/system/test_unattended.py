@@ -44,6 +44,7 @@ limit = {{ sum = "args.amount", max = {max}, window = "{window}s" }}
 [[proposal]]
 when = "true"
 vote = "approve"
+reason = "test"
 """
 
 
