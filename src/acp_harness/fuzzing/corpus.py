@@ -11,19 +11,20 @@ from functools import cache
 from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from acp_harness.simulation.attacks import command_of
 from acp_harness.simulation.host import Host
+from acp_harness.simulation.message_generator import MessageGenerator
 from acp_harness.simulation.scenario import EpochChange, Faulty, NetworkFaults, Scenario
-from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.signatures import FastKey, fast_signatures
 from acp_harness.simulation.world import World
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.ordering.messages import Message
 from replication.schema.epochs import Remove, Replace, UpdateRules
 from replication.schema.genesis import Genesis
-from replication.schema.records import ApprovedChange
+from replication.schema.records import ApprovedChange, Charge, ChargeRequest
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.proofs import decision_certificate, export_lines
 
@@ -110,7 +111,17 @@ def build_corpus() -> Corpus:
         changes = UpdateRules(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
         applied = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, ApprovedChange)]
         corpus.changes = [*map(encode, changes), *(bytes(change.change) for change in applied)]
+        corpus.commands.append(_charge_request())
     return corpus
+
+
+def _charge_request() -> bytes:
+    """Return a request for a charge, which the simulated cluster never makes."""
+    generator = MessageGenerator("m0", FastKey("m0"), ("m0",))
+    request = generator.make(ChargeRequest)
+    charge = Charge("ab" * 16, 60_000, "0.25", "1000", "cd" * 16, "review")
+    verdict = structs.replace(request.verdicts["m0"], charges=(charge,), excess=(0,))
+    return encode(generator.sign(structs.replace(request, verdicts={"m0": verdict})))
 
 
 def example(kind: Any) -> Any:
