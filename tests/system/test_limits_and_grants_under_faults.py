@@ -290,7 +290,8 @@ def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
     log = AuditLogExport.after(archives_in(cluster), export, "node-1")
     daily, sliding = (LimitInvariant(limit, max_faulty=1) for limit in (DAILY, SLIDING))
     assert [*log.limit_violations(daily), *log.limit_violations(sliding)] == []
-    assert (daily.fullest, sliding.fullest) == (990, 900)
+    assert daily.fullest == 990
+    assert sliding.fullest == 900
     assert daily.calls[0].request not in AuditLogExport(tuple(export)).approved_requests
     assert len(set(racers.paid)) == len(racers.paid)
     assert set(racers.paid) <= log.approved_requests.keys()

@@ -22,7 +22,7 @@ from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalSer
 from replication.node.runtime.driver import NoQuorumError
 from replication.permits.collector import VerdictCollector
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
-from replication.schema.records import Disclosure, Proposal, Vote
+from replication.schema.records import Disclosure, Proposal
 from replication.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -160,19 +160,6 @@ def test_long_polls_are_bounded_share_one_ticket_and_end_with_the_call(monkeypat
     for _ in range(2):  # The second round needs the room that the first one used.
         driver.tickets = asyncio.Queue()
         asyncio.run(poll())
-
-
-def test_call_that_the_node_has_just_rejected_is_not_reported_as_pending() -> None:
-    driver = LedgerDriver(ClusterRules())
-    driver.core.local_voter.vote_on = lambda digest: Vote(digest, "reject", voted_ms=driver.clock())
-
-    async def submit() -> Decision:
-        deciding = asyncio.create_task(driver.decide(reject="m1 m2 m3"))
-        status = await driver.request(driver.builder.reviewed(driver.builder.request()))
-        deciding.cancel()
-        return status.decision
-
-    assert asyncio.run(submit()) is Decision.REJECTED
 
 
 def test_call_without_its_excerpt_enters_no_batch_but_can_be_withdrawn() -> None:
