@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
+from tests.support.limits import charge, signed_verdict
 from tests.support.permits import request_for, signed
 
 from replication._util.codec import MalformedError, encode
@@ -204,15 +205,21 @@ def test_objections_that_block_a_call_are_not_outvoted() -> None:
     assert not calls.outvoted.counts
 
 
-def test_combined_verdict_agrees_with_the_enforcement_point() -> None:
+@pytest.mark.parametrize("unopposed", [VerdictValue.ALLOW, VerdictValue.LIMITED])
+def test_combined_verdict_agrees_with_the_enforcement_point(unopposed: VerdictValue) -> None:
     builder = LedgerBuilder()
     request = builder.request()
-    batches = {key: signed(builder, key[0], request, key[1]) for key in product(builder.epoch.ids, VerdictValue)}
-    for values in product(VerdictValue, repeat=4):
+    possible = unopposed, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR
+    charges = [charge(1)] if unopposed is VerdictValue.LIMITED else []
+    proofs = {
+        key: signed_verdict(builder, key[0], request, charges, key[1]) for key in product(builder.epoch.ids, possible)
+    }
+    for values in product(possible, repeat=4):
         collector = VerdictCollector(request, builder.epoch)
         for count, key in enumerate(zip(builder.epoch.ids, values, strict=True), 1):
-            collector.add(key[0], batches[key], 0)
-            assert combined_verdict(values[:count], 4, 3) == collector.outcome
+            collector.add(key[0], SignedVerdicts((proofs[key].verdict,), proofs[key].signature), 0)
+            shown = [value.shown for value in values[:count]]
+            assert combined_verdict(shown, 4, 3) == (collector.outcome and collector.outcome.shown)
 
 
 def test_decided_call_with_one_voter_that_claims_shadow_mode_uses_the_signed_values() -> None:
