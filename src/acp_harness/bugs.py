@@ -463,7 +463,7 @@ BUGS: Final = (
     _bug("charges-not-added", "a charged call adds nothing to its totals", f"{DEPLOYMENT}limits filled",
          (_TOTALS, "Totals.of(state).add(call.charges)", "pass")),
     _bug("buckets-end-early", "a call stops counting before its window has passed", f"{DEPLOYMENT}limits filled",
-         (_TOTALS, "return -(-(time_ms + window_ms) // width_ms) * width_ms", "return time_ms + window_ms // 2")),
+         (_TOTALS, "end_ms = self.time_ms + charge.window_ms", "end_ms = self.time_ms + charge.window_ms // 2")),
     _bug("request-charged-twice", "repeated verdicts are charged again", f"{DEPLOYMENT}limits misused",
          (_VALIDATE, "if (earlier := state.charged_calls.get(request.request)) is not None:", "if (earlier := None) is not None:")),
     _bug("charged-call-reviewed", "a voter can send a charged call to review, which counts it again", f"{DEPLOYMENT}limits misused",

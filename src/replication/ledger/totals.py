@@ -1,7 +1,8 @@
 """The totals of limits, which the ledger sums from the charges in the voters' verdicts (PROTOCOL.md §17.9).
 
 The ledger reads no policy. A total is a short list of *buckets*, each with an amount and the block time at which that
-amount stops counting. Every time is rounded up, so a total can be too high for a while, but never too low.
+amount stops counting. The calls of one sixtieth of the window share a bucket, which ends with the newest of them. A
+total can therefore be too high for a while, but never too low.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Totals(NamedTuple):
 
     Attributes:
         buckets: The buckets of each total, by `Charge.key`.
-        counts: The number of buckets of a limit that end at a time, by the limit's ID and that time.
+        counts: The number of a limit's buckets that end in each sixtieth of its window, by `_period`.
     """
 
     buckets: dict[str, Buckets]
@@ -67,12 +68,15 @@ class Totals(NamedTuple):
     def add(self, charges: Iterable[Charge]) -> None:
         """Add the charges of one call, once for each total."""
         for charge in {charge.key: charge for charge in sorted(charges, key=lambda charge: charge.units)}.values():
-            end_ms = _end_ms(self.time_ms, charge.window_ms)
+            end_ms = self.time_ms + charge.window_ms
+            period = _period(charge.key, end_ms)
             amount = charge.units
             live = self.live(charge.key)
-            if live and (live[-1][0] == end_ms or self._is_half_full(charge.limit)):
+            if live and _period(charge.key, live[-1][0]) != period and self._is_half_full(charge.limit):
                 amount += live.pop()[1]
-            is_new = f"{charge.limit} {end_ms}" not in self.counts
+            while live and _period(charge.key, live[-1][0]) == period:
+                amount += live.pop()[1]
+            is_new = period not in self.counts
             self._store(charge.key, [*live, (end_ms, amount)])
             if is_new:
                 self._sweep()
@@ -80,7 +84,7 @@ class Totals(NamedTuple):
     def lower_times(self) -> None:
         """Treat each call that a wrong clock has dated in the future as a call at the current time (§17.12)."""
         for key in list(self.buckets):
-            latest_ms = _end_ms(self.time_ms, int(key.split(" ")[1]))
+            latest_ms = self.time_ms + int(key.split(" ")[1])
             self._store(key, [(min(end_ms, latest_ms), amount) for end_ms, amount in self.live(key)])
 
     def _is_half_full(self, limit: str) -> bool:
@@ -110,20 +114,20 @@ class Totals(NamedTuple):
                 self._store(key, self.live(key))
 
     def _store(self, key: str, buckets: list[tuple[int, int]]) -> None:
-        changes = Counter(end_ms for end_ms, _ in buckets)
-        changes.subtract(end_ms for end_ms, _ in self.buckets.pop(key, ()))
-        for end_ms, change in changes.items():
-            name = f"{key.partition(' ')[0]} {end_ms}"
-            if count := self.counts.pop(name, 0) + change:
-                self.counts[name] = count
+        changes = Counter(_period(key, end_ms) for end_ms, _ in buckets)
+        changes.subtract(_period(key, end_ms) for end_ms, _ in self.buckets.pop(key, ()))
+        for period, change in changes.items():
+            if count := self.counts.pop(period, 0) + change:
+                self.counts[period] = count
         if buckets:
             self.buckets[key] = tuple((end_ms, str(amount)) for end_ms, amount in buckets)
 
 
-def _end_ms(time_ms: int, window_ms: int) -> int:
-    """Return the end of the bucket for a call at a time: the end of its window, rounded up."""
-    width_ms = -(-window_ms // WINDOW_BUCKETS)
-    return -(-(time_ms + window_ms) // width_ms) * width_ms
+def _period(key: str, end_ms: int) -> str:
+    """Return the key in `Totals.counts` for a bucket of a total: the limit's ID, and the bucket's end rounded up."""
+    limit, window_ms, _ = key.split(" ")
+    width_ms = -(-int(window_ms) // WINDOW_BUCKETS)
+    return f"{limit} {-(-end_ms // width_ms) * width_ms}"
 
 
 def charges_of(verdicts: Mapping[str, CarriedVerdict]) -> tuple[Charge, ...]:

@@ -42,7 +42,9 @@ class TotalsReplay:
             self._amounts = defaultdict(dict)
             for key, amounts in earlier.items():
                 for end_ms, amount in amounts.items():
-                    self._add(key, min(end_ms, _end_ms(time_ms, key)), amount if end_ms > self._time_ms else Fraction())
+                    self._add(
+                        key, min(end_ms, time_ms + _window_ms(key)), amount if end_ms > self._time_ms else Fraction()
+                    )
             self._sweep_size = 2 * (len(self._amounts) + len(self._charged))
         self._time_ms = time_ms
 
@@ -64,9 +66,12 @@ class TotalsReplay:
 
     def _count(self, charges: Collection[Charge], warned: Iterable[Charge]) -> None:
         for key in {charge.key for charge in charges}:
-            self._amounts[key] = {end: amount for end, amount in self._amounts[key].items() if end > self._time_ms}
-            amount = max(Fraction(charge.amount) for charge in charges if charge.key == key)
-            self._add(key, _end_ms(self._time_ms, key), amount)
+            live = {end: amount for end, amount in self._amounts[key].items() if end > self._time_ms}
+            end_ms = self._time_ms + _window_ms(key)
+            step_ms = (_window_ms(key) + 59) // 60
+            shared = [live.pop(end) for end in list(live) if (end - 1) // step_ms == (end_ms - 1) // step_ms]
+            self._amounts[key] = live
+            self._add(key, end_ms, sum(shared, max(Fraction(item.amount) for item in charges if item.key == key)))
         for charge in set(charges).difference(warned):
             require(sum(self._amounts[charge.key].values()) <= Fraction(charge.max), "the call exceeds a limit")
 
@@ -75,8 +80,5 @@ class TotalsReplay:
             self._amounts[key][end_ms] = self._amounts[key].get(end_ms, 0) + amount
 
 
-def _end_ms(time_ms: int, key: str) -> int:
-    """Return the time at which a call stops counting toward the total with a `Charge.key`."""
-    window_ms = int(key.split(" ")[1])
-    step_ms = (window_ms + 59) // 60
-    return (time_ms + window_ms + step_ms - 1) // step_ms * step_ms
+def _window_ms(key: str) -> int:
+    return int(key.split(" ")[1])

@@ -139,9 +139,14 @@ def proposals(party: str, take: Callable[[LedgerBuilder, list[Draft], str], None
         take(builder, drafts, voter)
 
 
+def invented_names(builder: LedgerBuilder) -> None:
+    for part in quotas.Part:
+        spend(builder, quotas.path("m1", part))
+
+
 BYTE_FLOODS: dict[str, Flood] = {
     **{party: partial(proposals, party, take_bytes) for party in PROPOSERS},
-    "voter in invented names": lambda builder: [spend(builder, quotas.path("m1", part)) for part in quotas.Part],
+    "voter in invented names": invented_names,
     "votes of approvers": approvers,
     "executor": lambda builder: spend_records(builder, [builder.receipt("x1", builder.proposal())]),
     "changed ballots": lambda builder: spend(builder, quotas.ballot_payer("m2")),

@@ -122,7 +122,7 @@ class History:
                 self._run(state.block.results[data.proposal].request_id, state.time_ms)
         buckets = [bucket for each in state.buckets.values() for bucket in each]
         assert sum(state.bucket_counts.values()) == len(buckets)
-        assert all(end_ms <= state.time_ms + DAY_MS * 61 // 60 for end_ms, _ in buckets)
+        assert all(end_ms <= state.time_ms + DAY_MS for end_ms, _ in buckets)
         true_sum = AMOUNT_UNIT * sum(call.amount for call in self.counted.values())
         assert sum(int(amount) for _, amount in buckets) <= true_sum, "the totals have a forged amount"
 

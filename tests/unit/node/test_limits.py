@@ -132,8 +132,8 @@ def test_denial_names_the_first_time_at_which_the_call_fits() -> None:
     voter = Voter(files())
     for minute in 1, 2, 3:
         voter.spend(call(300), 60_000 * minute - 5)
-    assert voter.apply(call(700), now_ms=HOUR_MS + 120_000).answer is Answer.ALLOW
-    assert "1970-01-01T01:02:00Z" in voter.apply(call(700), now_ms=HOUR_MS + 119_999).reason
+    assert voter.apply(call(700), now_ms=HOUR_MS + 119_995).answer is Answer.ALLOW
+    assert "1970-01-01T01:02:00Z" in voter.apply(call(700), now_ms=HOUR_MS + 119_994).reason
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_
 from replication.ordering.application import Body
 from replication.ordering.messages import CommandOffer, Message
 from replication.schema import epochs, records
+from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, carry
 from replication.schema.records import NO_EVIDENCE, Proposal, SignedBallot, SignedBatch, Vote
 from replication.schema.voting_rules import ClusterRules
 
@@ -203,7 +204,14 @@ def every_command(world: SmallWorld) -> list[Any]:
     now_ms = world.host(0).local_ms()
     store = world.host(0).store
     approved, pending = (store.proposal_of(row.entry).digest for row in store.rows(0, 2))
+    subject = "ab" * 32, "host", "agent", "pay", now_ms
+    verdict = PermitVerdict(1, *subject, VerdictValue.LIMITED, charges=(records.Charge("ab" * 16, 1000, "1", "1"),))
+    verdicts: Any = {
+        voter: carry(SignedVerdicts.by(world.keys[voter], cluster, (verdict,)).proof(0))
+        for voter in world.genesis.epoch.ids
+    }
     unsigned = (
+        records.ChargeRequest(cluster, 0, *subject, verdicts),
         records.Close(cluster, 0, pending),
         records.Revoke(cluster, 0, "prop-0001"),
         records.Receipt(cluster, 0, approved, "failed", "", now_ms),

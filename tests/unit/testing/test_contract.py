@@ -200,5 +200,5 @@ def test_time_ends_reviews_and_then_grants_and_windows(permits: InProcessClient,
     assert agent.resume(call) == "REVIEW_EXPIRED"
     assert outcomes() == [DENIED, ALLOWED]
 
-    permits.advance("1h2m")  # A call counts for up to a sixtieth of the window longer.
+    permits.advance("1h")
     assert outcomes() == [ALLOWED, PENDING]
