@@ -20,7 +20,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
-from replication.ledger import charges, devices, quotas, totals
+from replication.ledger import devices, quotas, sizes, totals
 from replication.ledger.calls import quota_keys
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, poll_for, subjects_of
 from replication.ledger.grant_table import NO_GRANTS, ApprovedGrant, GrantTable
@@ -145,10 +145,10 @@ def replay_block(state: State, header: Header, entries: Sequence[Entry]) -> Stat
 def _charge(state: State, entry: Entry) -> None:
     """Charge an audit entry to its payers, before the entry is applied (§17.3)."""
     n = state.epoch.n
-    size = charges.entry_bytes(len(entry.line))
+    size = sizes.entry_bytes(len(entry.line))
     if not state.block.is_paid:
         state.block.is_paid = True
-        size += charges.block_bytes(n)
+        size += sizes.block_bytes(n)
         quotas.forget_small_parties(state)
     data = entry.data
     if isinstance(data, InclusionProof):
@@ -158,7 +158,7 @@ def _charge(state: State, entry: Entry) -> None:
     elif isinstance(data, ChargedCall):  # `size` assumes that the block's command is as long as the entry.
         quotas.charge(state, quotas.call_payer(entry.actor_id, data), size - len(entry.line) + data.length)
     elif isinstance(data, Tally):
-        quotas.charge(state, state.open[data.proposal].payer, min(size, charges.prepaid_tally_bytes(n)))
+        quotas.charge(state, state.open[data.proposal].payer, min(size, sizes.prepaid_tally_bytes(n)))
     elif isinstance(data, Signed) and not revoked_grant(data.record):  # A grant has prepaid its revocation.
         quotas.charge(state, quotas.record_payer(state, data, size), size)
     elif isinstance(data, Equivocation):
@@ -176,7 +176,7 @@ def _charge_proposal(state: State, proposal: Proposal, batch: Batch, size: int) 
         block.last_batch_root = batch.root
         block.batch_payer = payer
         size += batch.length
-    quotas.charge(state, payer, size + charges.proposal_bytes(proposal, state.epoch.n))
+    quotas.charge(state, payer, size + sizes.proposal_bytes(proposal, state.epoch.n))
     quotas.charge(state, block.batch_payer, -len(proposal.line))
 
 
@@ -187,7 +187,7 @@ def _charge_ballot(state: State, committed: CommittedBallot, size: int) -> None:
         for vote, proposal_id in zip(committed.ballot.votes, committed.proposals, strict=True)
         if proposal_id and not vote.revision and vote.proposal in state.open
     )
-    each = min(size // max(1, payers.total()) + 1, charges.prepaid_vote_bytes(state.epoch.n))
+    each = min(size // max(1, payers.total()) + 1, sizes.prepaid_vote_bytes(state.epoch.n))
     for payer, count in payers.items():
         quotas.charge(state, payer, count * each)
     if (rest := size - payers.total() * each) > 0:

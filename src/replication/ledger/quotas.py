@@ -36,7 +36,7 @@ from agent_consensus.formats.names import account_of
 from replication._util.limits import LOCAL_OPERATOR
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
-from replication.ledger import charges
+from replication.ledger import sizes
 from replication.ledger.results import Reason
 from replication.ledger.state import Payer, State
 from replication.schema.records import (
@@ -229,7 +229,7 @@ def room(state: State, who: Payer) -> int:
 
 def used_bytes(state: State, key: str) -> int:
     """Return the bytes that are charged to a key, together with the deposits of its open proposals."""
-    return state.charged_bytes.get(key, 0) + state.deposits.get(key, 0) * charges.deposit_bytes(state.epoch.n)
+    return state.charged_bytes.get(key, 0) + state.deposits.get(key, 0) * sizes.deposit_bytes(state.epoch.n)
 
 
 def part_size(state: State, key: str) -> int:
@@ -261,13 +261,13 @@ def usage(state: State) -> dict[str, int]:
 
 
 def longest_ballot(state: State, voter: str) -> int:
-    """Return the `charges.ballot_length` up to which a voter can afford a ballot even if only one vote counts.
+    """Return the `sizes.ballot_length` up to which a voter can afford a ballot even if only one vote counts.
 
     A faulty coordinator chooses which votes count, so a correct voter risks only 1/32 of its share on such ballots.
     """
     share, own = ballot_payer(voter)
     spare = min(room(state, (share, own)), part_size(state, share) // 32 - used_bytes(state, own))
-    return charges.LONGEST_VOTE_ENTRY + max(0, spare) // 3  # Each further byte is charged a little more than twice.
+    return sizes.LONGEST_VOTE_ENTRY + max(0, spare) // 3  # Each further byte is charged a little more than twice.
 
 
 # ----------------------------------------------------------------------------------------------------------- changes
@@ -314,7 +314,7 @@ def refund(state: State, freed: Mapping[str, int]) -> None:
         pool = pools(key)[-1]
         total = before.get(pool, 0)
         left = size * max(0, total - freed.get(pool, 0)) // max(1, total)
-        if left >= (1 if key == pool else charges.PAGE_BYTES):
+        if left >= (1 if key == pool else sizes.PAGE_BYTES):
             charged[key] = left
     state.charged_bytes = charged
 

@@ -17,7 +17,7 @@ from replication._util.limits import format_proposal_id
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
-from replication.ledger import charges, devices, quotas, totals
+from replication.ledger import devices, quotas, sizes, totals
 from replication.ledger.calls import account_slots, claim_error, find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.grants import check_grant, check_revocation
@@ -111,7 +111,7 @@ def check_proposal(state: State, proposal: Proposal, batch: Batch | None = None)
     result = _check_request(state, proposal) if call is None else _check_call(state, proposal, call)
     if result is not TAKES_EFFECT:
         return result
-    size = charges.admission_bytes(proposal, state.epoch.n)
+    size = sizes.admission_bytes(proposal, state.epoch.n)
     if batch is not None and batch.root != state.block.last_batch_root:
         size += batch.length - len(proposal.line)
     return _check_room(state, quotas.payer(proposal), size)
@@ -322,7 +322,7 @@ def check_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
         return results
     # §17.3: the block stores the whole ballot, so the voter pays for whatever exceeds the prepaid votes.
     n = state.epoch.n
-    unpaid = charges.alone_bytes(charges.ballot_length(ballot.votes), n) - prepaid * charges.prepaid_vote_bytes(n)
+    unpaid = sizes.alone_bytes(sizes.ballot_length(ballot.votes), n) - prepaid * sizes.prepaid_vote_bytes(n)
     paid = _check_room(state, quotas.ballot_payer(ballot.signer), unpaid) if unpaid > 0 else TAKES_EFFECT
     return [paid if result is TAKES_EFFECT else result for result in results]
 
@@ -437,7 +437,7 @@ def check_record(state: State, signed: Signed) -> CheckResult:
     result = _check_content(state, signed)
     if result is not TAKES_EFFECT or revoked_grant(signed.record):  # A grant has prepaid its revocation.
         return result
-    size = charges.alone_bytes(len(encode(signed)) + charges.ENTRY_FIELDS_BYTES, state.epoch.n)
+    size = sizes.alone_bytes(len(encode(signed)) + sizes.ENTRY_FIELDS_BYTES, state.epoch.n)
     payer = quotas.record_payer(state, signed, size)
     # §17.3: a record that no party pays for is accepted even if the audit log is full, because another rule bounds it.
     return TAKES_EFFECT if payer == quotas.COMMON else _check_room(state, payer, size)

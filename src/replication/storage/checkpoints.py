@@ -19,7 +19,7 @@ from msgspec import Raw
 
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError
-from replication.ledger import charges, quotas
+from replication.ledger import quotas, sizes
 from replication.ledger.apply import replay_block
 from replication.ledger.state import EmptyHistory, FinishedProposal, State
 from replication.schema.epochs import Checkpoint, read_checkpoint
@@ -151,7 +151,7 @@ class _Builder:
         is_kept = is_needed and (earlier is None or earlier.is_kept)
         record = ProposalRecord(Raw(encode(finished)), part, is_kept)
         length = self._add(Section.RECORDS + finished.number, record)
-        self._surviving[part] += charges.row_bytes(length) + charges.index_bytes(finished.target)
+        self._surviving[part] += sizes.row_bytes(length) + sizes.index_bytes(finished.target)
         if is_kept:
             tally = store.data(finished.tally, Tally)
             self._keep(part, finished.entry, finished.tally)
@@ -193,13 +193,13 @@ class _Builder:
         self._length += kept_length(entries)
         n = self._state.epoch.n
         for entry in entries:
-            size = charges.row_bytes(len(entry.line))
+            size = sizes.row_bytes(len(entry.line))
             if isinstance(entry.data, InclusionProof):
-                size += charges.proposal_bytes(entry.data.item, n)
-            elif isinstance(entry.data, CommittedBallot) and size > (prepaid := charges.prepaid_vote_bytes(n)):
+                size += sizes.proposal_bytes(entry.data.item, n)
+            elif isinstance(entry.data, CommittedBallot) and size > (prepaid := sizes.prepaid_vote_bytes(n)):
                 self._surviving[quotas.ballot_payer(entry.actor_id)[0]] += size - prepaid
                 size = prepaid
-            shared = charges.row_bytes(length) + charges.row_bytes(charges.header_length(n))
+            shared = sizes.row_bytes(length) + sizes.row_bytes(sizes.header_length(n))
             self._surviving[self._kept[entry.sequence]] += size + shared // len(entries)
 
 
@@ -296,7 +296,7 @@ def _prune_proposal(store: Store, number: int) -> int:
     evidence = store.disclosures.get(number)
     store.disclosures.erase([number])
     # Count one page for each of the two indexes with random keys, in which deleted rows rarely share a page.
-    return 2 * charges.PAGE_BYTES + (0 if evidence is None else len(evidence.line))
+    return 2 * sizes.PAGE_BYTES + (0 if evidence is None else len(evidence.line))
 
 
 def _prune_block(store: Store, height: int) -> int:
@@ -311,4 +311,4 @@ def _prune_block(store: Store, height: int) -> int:
     if line is not None:
         row = height, first, encode(Block(block.header, Raw(b"[]"))), certificate
         store.query("INSERT INTO blocks VALUES (?, ?, ?, ?)", *row)
-    return 3 * len(block.text) + charges.PAGE_BYTES
+    return 3 * len(block.text) + sizes.PAGE_BYTES

@@ -21,7 +21,7 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
 from replication.consensus.approval import ApprovalRules
-from replication.ledger import charges, quotas
+from replication.ledger import quotas, sizes
 from replication.ledger.validate import check_proposal, check_record
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import NewView, Proposal, VerdictRoot
@@ -181,7 +181,7 @@ def assert_cluster_is_governable(builder: LedgerBuilder, flooder: str) -> None:
 def test_flood_of_bytes_leaves_room_for_a_quarantine_a_change_and_a_checkpoint(flooder: str) -> None:
     builder = ledger(audit_log_mib=SMALLEST_MIB)
     BYTE_FLOODS[flooder](builder)
-    assert sum(quotas.usage(builder.store.state).values()) > 5 * charges.deposit_bytes(len(VOTERS))
+    assert sum(quotas.usage(builder.store.state).values()) > 5 * sizes.deposit_bytes(len(VOTERS))
     assert_cluster_is_governable(builder, flooder)
 
 

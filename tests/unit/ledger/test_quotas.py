@@ -16,7 +16,7 @@ from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR, MAX_TEXT
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
-from replication.ledger import charges, quotas
+from replication.ledger import quotas, sizes
 from replication.ledger.admission import MAX_MIXED_BATCH_BYTES, count_fitting
 from replication.ledger.quotas import Part
 from replication.ledger.results import Reason
@@ -189,7 +189,7 @@ def fill(builder: LedgerBuilder, *payers: tuple[str, ...], leave: int = 0) -> No
 def test_padding_needs_room_and_prepaid_votes_do_not(builder: LedgerBuilder) -> None:
     proposal = builder.proposal()
     builder.block(builder.batch(proposal))
-    fill(builder, ("m4 share",), leave=charges.admission_bytes(proposal, 4) + 1000)
+    fill(builder, ("m4 share",), leave=sizes.admission_bytes(proposal, 4) + 1000)
     copies = [builder.proposal(by="m4", request_id="same", created_ms=builder.now_ms - age) for age in range(100)]
     assert reason(builder, builder.batch(*copies)) == FULL
     assert reason(builder, builder.batch(copies[0])) == ""
@@ -313,7 +313,7 @@ def test_smallest_total_fits_a_checkpoint_beside_a_flood_of_the_socket(voters: i
     )
     flooded = dict.fromkeys(socket, quotas.allowance(socket, size, lambda _: 0))
     left = quotas.allowance(checkpoints, size, lambda key: flooded.get(key, 0))
-    assert left >= charges.deposit_bytes(voters) + 4 * charges.block_bytes(voters)
+    assert left >= sizes.deposit_bytes(voters) + 4 * sizes.block_bytes(voters)
     with pytest.raises(ValueError, match="audit_log_mib"):
         ClusterRules(audit_log_mib=least_mib - 1).require_satisfiable(names)
 

@@ -37,10 +37,10 @@ from replication.consensus.model import VoteValue
 from replication.crypto.keys import Signer
 from replication.ledger.admission import count_fitting, read_command
 from replication.ledger.application import VotingApplication
-from replication.ledger.charges import ballot_length
 from replication.ledger.execution import Execution
 from replication.ledger.quotas import longest_ballot
 from replication.ledger.results import Outcome, Reason, refused
+from replication.ledger.sizes import ballot_length
 from replication.ledger.state import OpenProposal
 from replication.ledger.totals import exceedable
 from replication.ledger.validate import (

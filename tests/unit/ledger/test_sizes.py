@@ -18,7 +18,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT, format_proposal_id
 from replication.consensus.approval import ApprovalRules
-from replication.ledger import charges, quotas
+from replication.ledger import quotas, sizes
 from replication.schema.epochs import UpdateRules
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.records import MAX_ITEMS, NewView, Proposal, Revoke, VerdictRoot, Vote
@@ -179,11 +179,11 @@ def test_longest_entries_fit_the_lengths_that_admission_assumes(builder: LedgerB
     root = builder.sign(voter, VerdictRoot, first=2**52, size=2**32, root="0" * 64, interrupted=True)
     proposed, *_, voted, rooted = builder.block(builder.batch(*items), builder.ballot(voter, vote), root).entries
     digits = 32  # Sequence, proposal and epoch numbers become longer over the years.
-    assert len(proposed.line) + digits <= len(items[0].line) + charges.ENVELOPE_BYTES + charges.PROOF_BYTES
-    assert len(voted.line) + digits <= charges.ballot_length([vote]) <= charges.LONGEST_VOTE_ENTRY - digits
-    assert len(rooted.line) + digits <= len(encode(root)) + charges.ENTRY_FIELDS_BYTES <= charges.ROOT_ENTRY
+    assert len(proposed.line) + digits <= len(items[0].line) + sizes.ENVELOPE_BYTES + sizes.PROOF_BYTES
+    assert len(voted.line) + digits <= sizes.ballot_length([vote]) <= sizes.LONGEST_VOTE_ENTRY - digits
+    assert len(rooted.line) + digits <= len(encode(root)) + sizes.ENTRY_FIELDS_BYTES <= sizes.ROOT_ENTRY
     revocation = builder.relay(Phone(builder.genesis.cluster, CLIENT, key=FastKey).revokes("prop-0001"), voter)
-    assert len(encode(revocation)) + charges.ENTRY_FIELDS_BYTES + digits <= charges.REVOCATION_ENTRY
+    assert len(encode(revocation)) + sizes.ENTRY_FIELDS_BYTES + digits <= sizes.REVOCATION_ENTRY
 
 
 @pytest.mark.parametrize("deadline", ["window_ms", "expiry_ms"])

@@ -1,7 +1,7 @@
-"""The charges for audit entries: fixed formulas of canonical lengths that bound the size on disk (PROTOCOL.md §17.3).
+"""The sizes of audit entries: fixed formulas of canonical lengths that bound the space on disk (PROTOCOL.md §17.3).
 
 All values are in bytes, and `n` is the number of voters. The formulas follow the tables of `storage.database` and
-SQLite's file format (sqlite.org/fileformat.html). `tests/unit/ledger/test_charges.py` compares them with a database.
+SQLite's file format (sqlite.org/fileformat.html). `tests/unit/ledger/test_sizes.py` compares them with a database.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def row_bytes(length: int) -> int:
 
 
 def entry_bytes(length: int) -> int:
-    """Return the charge for an audit entry: its row, its index rows, and its command in the block."""
+    """Return the size of an audit entry: its row, its index rows, and its command in the block."""
     return row_bytes(length) + _INDEX_BYTES + length
 
 
@@ -57,22 +57,22 @@ def header_length(n: int) -> int:
 
 
 def index_bytes(target: str) -> int:
-    """Return the charge for the index rows of a proposal with the given target."""
+    """Return the size of the index rows of a proposal with the given target."""
     return 1024 + 4 * len(target)
 
 
 def block_bytes(n: int) -> int:
-    """Return the charge for a block without its commands: the header, the commit certificate and a partly used page."""
+    """Return the size of a block without its commands: the header, the commit certificate and a partly used page."""
     return header_length(n) + PAGE_BYTES
 
 
 def alone_bytes(length: int, n: int) -> int:
-    """Return the charge for an audit entry that is the first of its block, and therefore also pays for the block."""
+    """Return the size of an audit entry that is the first of its block, and therefore also pays for the block."""
     return entry_bytes(length) + block_bytes(n)
 
 
 def proposal_bytes(proposal: Proposal, n: int) -> int:
-    """Return the charge for what a proposal stores besides its entry: evidence, index rows, and an approval's effects.
+    """Return the size of what a proposal stores besides its entry: evidence, index rows, and an approval's effects.
 
     An approval adds a hold and a pending action to the status list. For a governance change, it adds another entry and
     the proof of the epoch. A grant pays for its revocation, which therefore never needs room.
@@ -109,6 +109,6 @@ def deposit_bytes(n: int) -> int:
 
 
 def admission_bytes(proposal: Proposal, n: int) -> int:
-    """Return the room that a new proposal needs: the highest possible charge for it, and its deposit."""
+    """Return the room that a new proposal needs: the highest possible size, and its deposit."""
     length = len(proposal.line) + ENVELOPE_BYTES + PROOF_BYTES
     return alone_bytes(length, n) + proposal_bytes(proposal, n) + deposit_bytes(n)
