@@ -20,6 +20,7 @@ from unittest.mock import patch
 from msgspec import Raw
 from tests.support.checkpoints import archive_all, prepare
 from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.limits import agreed, charge, submit
 
 from replication._util.codec import encode
 from replication.admin.hosts.backups import _stored_lines
@@ -33,6 +34,9 @@ from replication.verify import verify_certificate, verify_export
 HISTORIES = (512, 4096)
 REMAINING = 100
 SAMPLES = 100
+
+DAILY_CALLS = 20 * 8640
+"""The calls of 20 agents that each make one every 10 s. Their mix is that of `bench_fleet`."""
 
 
 def cpu_ms(work: Callable[[], object]) -> float:
@@ -61,6 +65,10 @@ def add_root(builder: LedgerBuilder, rng: random.Random) -> None:
     builder.block(builder.sign("m1", VerdictRoot, first=1000 * builder.height, size=1000, root=rng.randbytes(32).hex()))
 
 
+def add_limited_call(builder: LedgerBuilder, rng: random.Random) -> None:
+    submit(builder, agreed(builder, charge(rng.randrange(1000), 10**6)))
+
+
 def add_review(builder: LedgerBuilder, rng: random.Random) -> None:
     words = " ".join("".join(rng.choices("etaoinshrdlu", k=7)) for _ in range(125))
     decide_slowly(builder, builder.pending_call(builder.request(arguments=Raw(encode({"text": words})))))
@@ -71,7 +79,8 @@ def add_revoked_grant(builder: LedgerBuilder, _rng: random.Random) -> None:
     builder.block(builder.sign("m1", Revoke, proposal_id=f"prop-{builder.store.state.proposals:04d}"))
 
 
-def measure_size(title: str, add: Callable[[LedgerBuilder, random.Random], None]) -> None:
+def measure_size(title: str, add: Callable[[LedgerBuilder, random.Random], None]) -> int:
+    """Print the sizes of one kind of entry, and return its bytes in all archives if there is one archive a day."""
     builder = LedgerBuilder(key=real_key)
     rng = random.Random(0)
     for _ in range(SAMPLES):
@@ -83,6 +92,7 @@ def measure_size(title: str, add: Callable[[LedgerBuilder, random.Random], None]
         f"{title}: {charged // SAMPLES:,} bytes charged, {archived // SAMPLES:,} in its archive, "
         f"{repeated // SAMPLES:,} in each further archive of the next {REMEMBERED_DAYS} days"
     )
+    return (archived + REMEMBERED_DAYS * repeated) // SAMPLES
 
 
 def measure(history: int) -> None:
@@ -115,9 +125,11 @@ def measure_certificate(checkpoints: int) -> None:
 
 if __name__ == "__main__":
     with patch("replication.schema.genesis.check_ca"):  # The builder's genesis file has no certificate authority.
-        measure_size("A verdict root", add_root)
-        measure_size("A reviewed call", add_review)
-        measure_size("A grant with its revocation", add_revoked_grant)
+        daily = 4 * 24 * measure_size("A verdict root", add_root)
+        daily += DAILY_CALLS // 100 * measure_size("A limited call", add_limited_call)
+        daily += DAILY_CALLS // 200 * measure_size("A reviewed call", add_review)
+        daily += DAILY_CALLS // 200 * measure_size("A grant with its revocation", add_revoked_grant)
+        print(f"A year of 20 busy agents: at most {365 * daily // 2**20:,} MiB of archives")
         for length in HISTORIES:
             measure(length)
         for count in 1, 100:
