@@ -14,7 +14,7 @@ from tests.support.real_cluster import Cluster, until
 
 from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.cli.common.main import ExitCode, main
-from replication.errors import PermitPendingError, PermitUnavailableError, ReviewExpiredError
+from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError, ReviewExpiredError
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -52,6 +52,30 @@ def test_status_with_a_failing_policy_or_a_hold_on_all_agents_is_not_healthy(mak
     assert_status(cluster, "Impaired")
     cluster.decide("*")
     assert_status(cluster, "UNAVAILABLE")
+
+
+@pytest.mark.parametrize(
+    ("limits", "error"),
+    [
+        ([("1", 1000), ("1", 1000), ("1", 900), ("1", 800)], PermitUnavailableError),
+        ([("args.amount / 0", 1000)] * 4, InvalidToolCallError),
+    ],
+)
+def test_status_with_limits_under_which_every_call_fails_is_impaired(
+    make_cluster: MakeCluster, tmp_path: Path, limits: list[tuple[str, int]], error: type[Exception]
+) -> None:
+    policies = {}
+    for number, (amount, maximum) in enumerate(limits, 1):
+        file = tmp_path / f"{number}.toml"
+        file.write_text(
+            f'tools.pay = {{ reads = true, limit = {{ sum = "{amount}", max = {maximum}, window = "1h" }} }}'
+        )
+        policies[f"node-{number}"] = PolicySettings(PolicyKind.FILE, str(file))
+    cluster = make_cluster(policies=policies)
+    cluster.start_gate()
+    with pytest.raises(error):
+        cluster.permits().permit("agent", "pay", {"amount": 1})
+    assert_status(cluster, "Impaired")
 
 
 @pytest.mark.parametrize("error_seconds", [-300, 300])

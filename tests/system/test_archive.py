@@ -124,10 +124,10 @@ def test_nodes_with_unusable_directories_delete_nothing_and_continue_when_fixed(
     cluster = make_cluster(start=False, rules=ARCHIVING_RULES)
     faults = [cluster.node_dir(node) / "archives" for node in ONLINE]
     faults[0].touch()
-    for index, content in (1, b"damaged"), (2, gzip.compress(bytes(2**20 - 500), 0)):
-        faults[index].mkdir()
-        faults[index] /= archive_name("earlier", 0, 0)
-        faults[index].write_bytes(content)
+    faults[1].symlink_to("missing/volume")
+    faults[2].mkdir()
+    faults[2] /= archive_name("earlier", 0, 0)
+    faults[2].write_bytes(gzip.compress(bytes(2**20 - 500), 0))
     configure(cluster.node_dir("node-3"), archive_mib=1)
     cluster.start()
     fill_until(cluster, lambda: archives_in(cluster, "node-4"))

@@ -228,7 +228,7 @@ def test_call_submitted_to_every_node_has_one_proposal_that_any_node_withdraws(c
     other = next(node for node in cluster.ids if node != proposer)
     assert rpc(cluster, permit, other, key="secret").decision is Decision.NO_QUORUM
     cluster.settle()
-    assert rpc(cluster, permit, proposer).reason == f"{proposal_id} was withdrawn"
+    assert rpc(cluster, permit, proposer).cause == "withdrawn"
     assert "withdrew the call" in " ".join(cluster.acp("show", proposal_id).out.split())
 
 

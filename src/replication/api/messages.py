@@ -626,6 +626,8 @@ class ArchiveHealth(Struct, frozen=True):
     gaps: Annotated[tuple[ArchiveGap, ...], Meta(max_length=MAX_LISTED_ARCHIVES)] = ()
     expired: Number = 0
     """The number of archives with blocks that are older than `evidence_retention_days`."""
+    damaged: Annotated[tuple[str, ...], Meta(max_length=MAX_LISTED_ARCHIVES)] = ()
+    """The names of the archives that cannot be read or fail their checksums."""
 
 
 class PermitHealth(Struct, frozen=True):
@@ -791,6 +793,8 @@ class PolicyInfo(Struct, frozen=True):
     """The keys of config.toml that were edited and take effect only when the node restarts."""
     shadow_agents: tuple[str, ...] = ()
     """The agents whose policy files are in shadow mode. "*" stands for the agents of the default file."""
+    limits: tuple[str, ...] = ()
+    """A digest of each enforced limit. Voters agree on a limit's charges if they have the same digest."""
 
 
 class AgentPolicy(Struct, frozen=True):

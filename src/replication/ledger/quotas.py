@@ -275,6 +275,7 @@ def longest_ballot(state: State, voter: str) -> int:
 
 def charge(state: State, who: Payer, size: int) -> None:
     """Add `size` bytes to each key of a payer, in a draft of the state."""
+    state.recent_bytes += size
     charged = state.charged_bytes
     for key in who:
         charged[key] = charged.get(key, 0) + size

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from replication.ledger.state import RecordedVote
+from replication.schema.records import TallyCause
 
 
 class Reason(StrEnum):
@@ -173,6 +174,18 @@ class Reason(StrEnum):
 
     Report this as a bug, and include the error message.
     """
+
+
+ENDINGS: Final = {
+    TallyCause.RELEASED: "was ended by a release. Propose the action again if it is still needed",
+    TallyCause.SUPERSEDED: "was superseded by a newer decision. Propose the change again if it is still needed",
+    TallyCause.WITHDRAWN: "was withdrawn, because the agent no longer waits for the tool call",
+    TallyCause.CLOCK_REPAIR: "was ended by a clock repair. Request it again if it is still needed",
+    TallyCause.GRANT_ENDED: "was canceled, because it rested on a grant that was revoked or has expired",
+    TallyCause.LIMIT: "was canceled, because the call no longer fit a limit when it was approved",
+    TallyCause.BLOCKED: "was closed, because its agent was quarantined or terminated",
+}
+"""The words that follow the ID of a canceled proposal in a message, by the cause of its tally."""
 
 
 class Outcome(Struct, frozen=True):

@@ -5,8 +5,17 @@ The rule depends only on the audit log, so all nodes archive the same blocks wit
 
 from __future__ import annotations
 
+from typing import Final
+
 from replication.ledger import quotas
 from replication.ledger.state import State
+
+QUIET_INTERVALS: Final = 24
+"""The number of intervals between two checkpoints while little is written.
+
+What survives a checkpoint can fill a third of a part by itself, and every archive repeats it. Checkpoints must still
+continue, because they free the records that have expired.
+"""
 
 
 def schedule_checkpoint(state: State) -> None:
@@ -14,11 +23,17 @@ def schedule_checkpoint(state: State) -> None:
     if state.checkpoint_approval == state.height:
         state.checkpoint_ms = state.time_ms
         state.checkpoint_due = 0
+        state.earlier_bytes = state.recent_bytes
+        state.recent_bytes = 0
     state.checkpoint_ms = min(state.checkpoint_ms, state.time_ms)  # A clock repair lowers block time.
     state.checkpoint_deadline_ms = None
     if state.checkpoint_due or not _is_a_third_full(state):
         return
-    earliest_ms = state.checkpoint_ms + state.epoch.rules.checkpoint_interval_ms
+    rules = state.epoch.rules
+    share = quotas.nominal_size(rules.audit_log_mib, state.epoch.n, quotas.Part.SHARE)
+    # The last checkpoint has replaced everything up to the approval before it, so only later entries can be freed.
+    is_quiet = 16 * (state.earlier_bytes + state.recent_bytes) < share
+    earliest_ms = state.checkpoint_ms + rules.checkpoint_interval_ms * (QUIET_INTERVALS if is_quiet else 1)
     if state.checkpoint_approval and state.time_ms < earliest_ms:
         # Full quotas refuse commands, so no other block may ever come.
         state.checkpoint_deadline_ms = earliest_ms

@@ -31,9 +31,6 @@ VOTE_ID_BYTES: Final = 25
 LONGEST_VOTE_ENTRY: Final = ENVELOPE_BYTES + VOTE_ID_BYTES + 320 + 6 * MAX_TEXT
 """The length of the longest entry with one vote. JSON takes up to six bytes for a character of the reason."""
 
-ROOT_ENTRY: Final = 832
-"""The length of the longest entry with a verdict root."""
-
 REVOCATION_ENTRY: Final = 1280
 """The length of the longest entry with the revocation of a grant."""
 

@@ -399,10 +399,13 @@ class State:
     """The height of the block that approved the latest checkpoint, or 0. The next checkpoint must include it."""
     checkpoint_ms: Annotated[int, FieldKind.VALUE] = 0
     """The time of that block."""
+    recent_bytes: Annotated[int, FieldKind.VALUE] = 0
+    earlier_bytes: Annotated[int, FieldKind.VALUE] = 0
+    """The size of the entries since that block, and of those between the previous approval and that block."""
     checkpoint_due: Annotated[int, FieldKind.VALUE] = 0
     """The height of the checkpoint that is due, or 0. See `schedule`."""
     checkpoint_deadline_ms: Annotated[int | None, FieldKind.VALUE] = None
-    """The block time from which the next checkpoint is due, if only `checkpoint_interval_ms` still delays it."""
+    """The block time from which the next checkpoint is due, if only the time since the last one delays it."""
     recorded_view: Annotated[int, FieldKind.VALUE] = 0
     """The highest view of the current epoch whose coordinator is recorded in the audit log."""
     repairs: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ()

@@ -23,6 +23,7 @@ from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrink
 from replication.ledger.grants import check_grant, check_revocation
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
+    ENDINGS,
     TAKES_EFFECT,
     CheckResult,
     Outcome,
@@ -414,21 +415,8 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
     if finished.status == "expired":
         message = f"{finished.id} expired without a decision. Create a new proposal"
         return _reject(Reason.PROPOSAL_EXPIRED, message, finished.id, finished.tally)
-    message = f"{finished.id} is already decided: {finished.decision.value}"
-    if finished.cause == TallyCause.RELEASED:
-        message = f"{finished.id} was ended by a release. Propose the action again if it is still needed"
-    elif finished.cause == TallyCause.SUPERSEDED:
-        message = f"{finished.id} was superseded by a newer decision. Propose the change again if it is still needed"
-    elif finished.cause == TallyCause.WITHDRAWN:
-        message = f"{finished.id} was withdrawn, because the agent no longer waits for the tool call"
-    elif finished.cause == TallyCause.CLOCK_REPAIR:
-        message = f"{finished.id} was ended by a clock repair. Propose it again if it is still needed"
-    elif finished.cause == TallyCause.GRANT_ENDED:
-        message = f"{finished.id} was canceled, because it rested on a grant that was revoked or has expired"
-    elif finished.cause == TallyCause.LIMIT:
-        message = f"{finished.id} has ended, because the call no longer fit a limit when it was approved"
-    elif finished.cause == TallyCause.BLOCKED:
-        message = f"{finished.id} was closed, because its agent was quarantined or terminated"
+    ending = ENDINGS.get(finished.cause, f"is already decided: {finished.decision.value}")
+    message = f"{finished.id} {ending}"
     return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
 
 

@@ -120,31 +120,26 @@ class ArchiveDirectory:
         # Pruning needs working space, and is the only way in which the audit log can shrink.
         free -= headroom_bytes(rules.audit_log_mib) // 2 if is_shared else 0
         self._room = max(0, min(free, self._limit - (0 if self._deletes_old else used)))
-        problems = [
-            f"The archive {archive.path} is damaged. Replace it with another voter's copy, or move it away."
-            for archive in found
-            if archive not in intact
-        ]
-        if self._room < self._needed:
-            problems.append(self._full_message())
         oldest_ms = now_ms - rules.evidence_retention_days * DAY_MS
         self.health = ArchiveHealth(
             directory=str(self.path),
-            problem=next(iter(problems), ""),
+            problem=self._full_message() if self._room < self._needed else "",
             used_bytes=used,
             room_bytes=self._room,
             days_left=None if self._deletes_old else days_until_full(list(intact.values()), self._room, now_ms),
             files=tuple(archive.path.name for archive in intact)[-MAX_LISTED_ARCHIVES:],
             gaps=tuple(ArchiveGap(*gap) for gap in find_gaps(self._remember(intact), height))[:MAX_LISTED_ARCHIVES],
+            damaged=tuple(archive.path.name for archive in found if archive not in intact)[:MAX_LISTED_ARCHIVES],
             expired=sum(contents.first_ms < oldest_ms for contents in intact.values()),
         )
 
     def _read_all(self) -> dict[Archive, Contents | None]:
         earlier, self._read = self._read, {}
         for archive in list_archives(self.path):
-            with suppress(FileNotFoundError):
+            with suppress(OSError):  # A file that was just moved is left out, and one that cannot be read is damaged.
                 status = archive.path.stat()
                 key = archive, status.st_size, status.st_ctime_ns
+                self._read[key] = None
                 self._read[key] = earlier[key] if key in earlier else read_contents(archive.path, self._is_open)
         return {archive: contents for (archive, _, _), contents in self._read.items()}
 

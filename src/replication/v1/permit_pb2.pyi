@@ -1058,6 +1058,7 @@ class ArchiveHealth(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
+    DAMAGED_FIELD_NUMBER: _builtins.int
     directory: _builtins.str
     """The absolute path of the directory on the node's host."""
     problem: _builtins.str
@@ -1078,6 +1079,10 @@ class ArchiveHealth(_message.Message):
     def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveGap]:
         """The oldest 256 runs of archived blocks of which the node has never had an archive."""
 
+    @_builtins.property
+    def damaged(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of up to 256 archives that cannot be read or fail their checksums."""
+
     def __init__(
         self,
         *,
@@ -1089,10 +1094,11 @@ class ArchiveHealth(_message.Message):
         files: _abc.Iterable[_builtins.str] | None = ...,
         gaps: _abc.Iterable[Global___ArchiveGap] | None = ...,
         expired: _builtins.int = ...,
+        damaged: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_days_left", b"_days_left", "days_left", b"days_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_days_left", b"_days_left", "days_left", b"days_left", "directory", b"directory", "expired", b"expired", "files", b"files", "gaps", b"gaps", "problem", b"problem", "room_bytes", b"room_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_days_left", b"_days_left", "damaged", b"damaged", "days_left", b"days_left", "directory", b"directory", "expired", b"expired", "files", b"files", "gaps", b"gaps", "problem", b"problem", "room_bytes", b"room_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__days_left: _TypeAlias = _typing.Literal["days_left"]  # noqa: Y015
     _WhichOneofArgType__days_left: _TypeAlias = _typing.Literal["_days_left", b"_days_left"]  # noqa: Y015

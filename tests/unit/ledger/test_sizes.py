@@ -181,7 +181,7 @@ def test_longest_entries_fit_the_lengths_that_admission_assumes(builder: LedgerB
     digits = 32  # Sequence, proposal and epoch numbers become longer over the years.
     assert len(proposed.line) + digits <= len(items[0].line) + sizes.ENVELOPE_BYTES + sizes.PROOF_BYTES
     assert len(voted.line) + digits <= sizes.ballot_length([vote]) <= sizes.LONGEST_VOTE_ENTRY - digits
-    assert len(rooted.line) + digits <= len(encode(root)) + sizes.ENTRY_FIELDS_BYTES <= sizes.ROOT_ENTRY
+    assert len(rooted.line) + digits <= len(encode(root)) + sizes.ENTRY_FIELDS_BYTES
     revocation = builder.relay(Phone(builder.genesis.cluster, CLIENT, key=FastKey).revokes("prop-0001"), voter)
     assert len(encode(revocation)) + sizes.ENTRY_FIELDS_BYTES + digits <= sizes.REVOCATION_ENTRY
 

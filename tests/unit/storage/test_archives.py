@@ -82,6 +82,18 @@ def test_next_checkpoint_waits_for_the_interval_and_then_demands_a_block(builder
         assert store.state.next_deadline_ms is None
 
 
+def test_quiet_cluster_whose_open_proposals_fill_a_third_archives_once_a_day(builder: LedgerBuilder) -> None:
+    while not builder.store.state.checkpoint_due:
+        builder.block(builder.batch(builder.proposal("escalate", f"a{builder.height}", evidence={"x": "x" * 60_000})))
+    waits = []
+    for _ in range(3):
+        archive_all(builder)
+        waits.append((builder.store.state.checkpoint_deadline_ms or 0) - builder.store.state.time_ms)
+    assert waits == [HOUR_MS, DAY_MS, DAY_MS]
+    builder.block(after_ms=DAY_MS)
+    assert builder.store.state.checkpoint_due
+
+
 def test_checkpoint_under_a_false_time_delays_none_after_a_clock_repair(builder: LedgerBuilder) -> None:
     builder.block(after_ms=100 * DAY_MS)
     archive_all(builder)
@@ -198,8 +210,11 @@ def test_unusable_directory_is_reported_until_it_is_fixed(builder: LedgerBuilder
         culprit.write_bytes(damaged[fault])
     (finding,) = diagnose_archives({"m1": survey(directory, builder)})
     assert str(culprit) in finding.message
+    assert bool(directory.health.problem) == (fault == "file"), "an old archive must not keep the node from a new one"
+    (finding,) = diagnose_archives({"m1": directory.health}, quorum=1)
+    assert finding.is_serious == (fault == "file")
     culprit.unlink()
-    assert not survey(directory, builder).problem
+    assert not list(diagnose_archives({"m1": survey(directory, builder)}))
 
 
 def test_gap_is_named_with_a_command_and_a_moved_archive_is_none(builder: LedgerBuilder, tmp_path: Path) -> None:
@@ -215,6 +230,7 @@ def test_gap_is_named_with_a_command_and_a_moved_archive_is_none(builder: Ledger
     (finding,) = (item for item in diagnose_archives(healths) if "lack" in item.message)
     program, source, target = shlex.split(finding.advice.removeprefix("Run: "))
     assert program == "cp"
+    assert not any("lack" in item.message for item in diagnose_archives({"m2": healths["m2"]})), "no node can fill it"
     shutil.copy(source, target)
     assert not survey(directory_in(tmp_path, "m2"), builder).gaps
 

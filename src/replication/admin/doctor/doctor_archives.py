@@ -17,12 +17,17 @@ WARNING_DAYS: Final = 31
 """The time before an archive directory is full at which the doctor warns."""
 
 
-def diagnose_archives(directories: Mapping[str, ArchiveHealth]) -> Iterator[Finding]:
-    """Report the archive directories that are unusable, will soon be full, have gaps or keep expired evidence."""
+def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0) -> Iterator[Finding]:
+    """Report the archive directories that are unusable, will soon be full, have gaps or keep expired evidence.
+
+    An unusable directory is critical if fewer than `quorum` of the directories are usable.
+    """
+    is_stalled = sum(not health.problem for health in directories.values()) < quorum
     for node, health in directories.items():
         if health.problem:
             problem, _, advice = health.problem.rpartition(". ")
-            yield Finding(Severity.WARNING, node, f"the node approves no checkpoint. {problem}", advice)
+            severity = Severity.CRITICAL if is_stalled else Severity.WARNING
+            yield Finding(severity, node, f"the node approves no checkpoint. {problem}", advice)
         elif health.days_left is not None and health.days_left <= WARNING_DAYS:
             yield Finding(
                 Severity.WARNING,
@@ -30,11 +35,13 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth]) -> Iterator[Find
                 f"at the current rate, {health.directory} is full in {pluralize(health.days_left, 'day')}",
                 "Move archives to other storage, or enlarge the volume and raise archive_mib.",
             )
-        if health.gaps:
+        if health.damaged:
+            files = ", ".join(str(Path(health.directory, name)) for name in health.damaged)
+            advice = "Make each file readable for the node's user, or replace it with another voter's copy."
+            yield Finding(Severity.WARNING, node, f"these archives are damaged or unreadable: {files}", advice)
+        if filling := _filling(node, directories):
             blocks = ", ".join(f"{gap.first} to {gap.last}" for gap in health.gaps)
-            yield Finding(
-                Severity.WARNING, node, f"the node's archives lack the blocks {blocks}", _filling(node, directories)
-            )
+            yield Finding(Severity.WARNING, node, f"the node's archives lack the blocks {blocks}", filling)
         if health.expired:
             yield Finding(
                 Severity.WARNING,
@@ -46,7 +53,10 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth]) -> Iterator[Find
 
 
 def _filling(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
-    """Return the advice that fills a node's gaps from the node that has the most of the missing archives."""
+    """Return the advice that fills a node's gaps from the node that has the most of the missing archives.
+
+    The advice is empty if no node has any of them. Operators have then moved or deleted them, as they may at any time.
+    """
     own = directories[node]
     offers = {
         other: [
@@ -59,7 +69,7 @@ def _filling(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
     source = max(offers, key=lambda other: len(offers[other]))
     target = shell_quote(own.directory)
     if not offers[source]:
-        return f"No running node has them. Copy their archives from your other storage to {target}."
+        return ""
     if all(map(os.path.exists, [*offers[source], Path(own.directory)])):
         return f"Run: cp {' '.join(map(shell_quote, offers[source]))} {target}"
     files = " ".join(f"$HOST:{shell_quote(file)}" for file in offers[source])

@@ -138,7 +138,7 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
         if probe.health is not None:
             yield from _check_health(node, probe.health)
     healths = {node: probe.health for node, probe in probes.items() if probe.health is not None}
-    yield from diagnose_archives({node: health.archives for node, health in healths.items() if health.archives})
+    yield from diagnose_archives({node: health.archives for node, health in healths.items() if health.archives}, quorum)
 
 
 def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:

@@ -6,10 +6,10 @@ guaranteed to block a call only if a commit quorum of voters runs it.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.api.messages import PolicyInfo
 from replication.policy.settings import PolicyKind
 
@@ -47,7 +47,7 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
 
 
 def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
-    """Report checks that too few voters run, and policy files that differ.
+    """Report checks and limits that too few voters have, and policy files that differ.
 
     Args:
         policies: The policy of each voter that responded. A voter that did not respond is assumed to run every check,
@@ -69,6 +69,12 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             f"runs it: {', '.join(checks)}",
             _ADVICE,
         )
+    holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
+    # A charge needs f + 1 verdicts, and a verdict with any other charge does not count.
+    alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
+    if len(policies) - len(alone) < quorum <= len(policies):
+        message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
+        yield Finding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED)
     digests = {node: policy.digest for node, policy in policies.items() if policy.kind == PolicyKind.FILE}
     if len(groups := _group(digests)) > 1:
         listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())

@@ -20,7 +20,7 @@ from replication.ledger.totals import MAX_BUCKETS, Totals
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import restricts
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.policy.file.format import LIMIT
 from replication.policy.file.limits import AmountError, CallValues, Limit, compile_limits
 from replication.policy.file.loading import PolicySet
@@ -88,7 +88,8 @@ class Limits:
         try:
             charges = self.charges(request, totals)
         except AmountError as error:
-            return Evaluation(Answer.INVALID, str(error))
+            failure = Diagnostic(None, str(error), summary=str(error))
+            return Evaluation(Answer.INVALID, str(error), diagnostics=(failure,))
         if charges and not charges[0][0].file.content.is_shadow:
             evaluation = replace(evaluation, charges=tuple(charge for _, charge in charges))
         excess = {index: found for index, pair in enumerate(charges) if (found := _objection(*pair, totals))}

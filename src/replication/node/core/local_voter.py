@@ -13,7 +13,6 @@ The voter therefore remembers an early vote until the proposal is too old to be 
 (`ledger.validate.MAX_PROPOSAL_AGE_MS`). `MAX_EARLY_VOTES` bounds that memory.
 
 A vote on a pending call follows from the voter's verdict on that permit request, or from approvers (§17.9).
-A limit overrides both, and the operator too.
 
 A checkpoint is approved only if the node has archived its blocks and computed the same values (§19).
 

@@ -21,8 +21,8 @@ from replication._util.codec import decode, encode
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision
 from replication.ledger.admission import draft_error
-from replication.ledger.calls import charge_request_for, find_call, proposal_for, quota_keys
-from replication.ledger.results import Outcome, Reason
+from replication.ledger.calls import charge_request_for, find_call, proposal_for
+from replication.ledger.results import ENDINGS, Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
@@ -32,7 +32,7 @@ from replication.node.runtime.quotas import CALLS
 from replication.ordering.application import CommandError
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import Permit, read_request, withdrawal_hash
-from replication.schema.records import Close, Disclosure, Proposal, Tally, TallyCause
+from replication.schema.records import Close, Disclosure, Proposal, TallyCause
 from replication.storage.database import Store
 from replication.storage.proofs import decision_certificate, root_proof
 
@@ -231,9 +231,7 @@ class ApprovalService:
         if (outcome := check_proposal(state, proposal).outcome) is not None:
             if outcome.reason != Reason.AUDIT_LOG_QUOTA_EXCEEDED or _fits_elsewhere(state, proposal):
                 return self._not_proposed(outcome)
-            # The account's open calls return their deposits when they end. Without any, a retry would not help.
-            has_deposits = state.pending_calls[quota_keys(proposal)[-1]]
-            return _unproposed(outcome.message, is_full=True) if has_deposits else self._ended(outcome.message)
+            return self._ended(outcome.message)
         return proposal, disclosure
 
     def _next_state(self) -> State:
@@ -294,19 +292,6 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
     if certificate is None:  # A checkpoint keeps an approval for as long as it can be used.
         decision = Decision.NO_QUORUM if known.decision is Decision.APPROVED else known.decision
         return ApprovalStatus(known.id, decision, reason=f"{known.id} has ended and is archived", cause=known.cause)
-    reason = _end_reason(known.id, store.data(known.tally, Tally)) if known.decision is Decision.NO_QUORUM else ""
+    ending = ENDINGS.get(known.cause, "was not decided in time")
+    reason = f"{known.id} {ending}" if known.decision is Decision.NO_QUORUM else ""
     return ApprovalStatus(known.id, known.decision, certificate.decode(), reason, cause=known.cause)
-
-
-def _end_reason(proposal_id: str, tally: Tally) -> str:
-    if tally.cause == TallyCause.WITHDRAWN:
-        return f"{proposal_id} was withdrawn"
-    if tally.cause == TallyCause.CLOCK_REPAIR:
-        return f"{proposal_id} was ended by a clock repair"
-    if tally.cause == TallyCause.GRANT_ENDED:
-        return f"{proposal_id} was canceled, because it rested on a grant that has ended"
-    if tally.cause == TallyCause.LIMIT:
-        return f"{proposal_id} no longer fit a limit when it was approved"
-    if tally.cause == TallyCause.BLOCKED:
-        return f"{proposal_id} was closed by {tally.blocked_by}, which blocks the agent"
-    return f"{proposal_id} was not decided in time"

@@ -702,7 +702,10 @@ class PermitService:
         outcome = self._core.grants.apply(self._states, request, outcome, now_ms)
         newest = self._states[-1]
         is_charged = request.digest in newest.charged_calls
-        return self._limits.apply(request, outcome, Totals.of(newest, now_ms), is_charged=is_charged)
+        limited = self._limits.apply(request, outcome, Totals.of(newest, now_ms), is_charged=is_charged)
+        if limited.diagnostics is not outcome.diagnostics:
+            self._queue.errors.add(self._evaluator.policy_input(request, now_ms), limited)
+        return limited
 
     def _verdict(
         self,

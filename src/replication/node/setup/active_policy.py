@@ -14,9 +14,11 @@ from pathlib import Path
 from msgspec import structs
 
 from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.codec import digest_of
 from replication._util.files import read_file
 from replication.api.messages import AgentPolicy, PolicyInfo
 from replication.errors import OperatorError
+from replication.node.core.limits import Limits
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
@@ -171,7 +173,9 @@ class ActivePolicy:
         info = PolicyInfo(self.settings.kind, digest=self._digest())
         workers = filter(None, (self.proposal_worker, *self.permit_workers))
         checks = next((worker.checks for worker in workers if worker.checks), ())
-        return structs.replace(info, checks=checks, shadow_agents=tuple(sorted(self._shadow_agents())))
+        enforced = Limits(self.policy_set).enforced
+        limits = tuple(digest_of((item.id, str(item.max), item.settings.exceeded))[:16] for item in enforced)
+        return structs.replace(info, checks=checks, shadow_agents=tuple(sorted(self._shadow_agents())), limits=limits)
 
     def _shadow_agents(self) -> Iterator[str]:
         for file in () if self.policy_set is None else self.policy_set.files:
