@@ -37,7 +37,7 @@ LATER_MAX = 1200
 
 POLICY = """
 [tools.refund]
-content = ["amount", "number"]
+content = ["amount", "note"]
 review = "args.amount == 100"
 limit = {{ sum = "args.amount", max = {max}, window = "{window}s" }}
 
@@ -63,7 +63,8 @@ def make_calls(cluster: Cluster, agent: str, stop: Event, *, is_reviewed: bool) 
     permits = cluster.permits()
     runs: list[Run] = []
     while not stop.is_set():
-        arguments = {"amount": 100 if is_reviewed else rng.choice([1] * 30 + [500]), "number": rng.getrandbits(48)}
+        amount = 100 if is_reviewed else rng.choice([1] * 30 + [500])
+        arguments = {"amount": amount, "note": "refund " * 4000 * is_reviewed}  # Long notes fill the log sooner.
         asked = time.time()
         with suppress(PermitDeniedError):
             while not stop.is_set():
@@ -73,7 +74,7 @@ def make_calls(cluster: Cluster, agent: str, stop: Event, *, is_reviewed: bool) 
                     approve(cluster, pending.proposal_id)
                 else:
                     proof, *_ = json.loads(permit.text)["verdicts"].values()
-                    runs.append(Run(proof["verdict"]["request"], arguments["amount"], asked, time.time()))
+                    runs.append(Run(proof["verdict"]["request"], amount, asked, time.time()))
                     break
     return runs
 
@@ -136,7 +137,7 @@ def test_unattended_cluster_through_ten_checkpoints_keeps_its_limit_and_its_hist
         )
 
     cluster = make_cluster(
-        rules=replace(ARCHIVING_RULES, audit_log_mib=48, approved_permit_ttl_ms=10_000),
+        rules=replace(ARCHIVING_RULES, audit_log_mib=40, approved_permit_ttl_ms=5000),
         policy=policy("policy.toml", POLICY.format(max=FIRST_MAX, window=WINDOW_SECONDS)),
         policies={"node-4": replace(policy("lax.toml", APPROVE_ALL), vote_on_governance=True)},
     )
@@ -149,15 +150,16 @@ def test_unattended_cluster_through_ten_checkpoints_keeps_its_limit_and_its_hist
         try:
             wait_for_checkpoints(2)
             cluster.kill("node-3")
-            wait_for_checkpoints(5)
+            wait_for_checkpoints(4)
             cluster.start_node("node-3")
-            wait_for_checkpoints(7)
+            wait_for_checkpoints(6)
             (tmp_path / "policy.toml").write_text(POLICY.format(max=LATER_MAX, window=WINDOW_SECONDS))
             for node in CORRECT:
                 reload = cluster.acp("policy", "reload", "--policy", str(tmp_path / "policy.toml"), "--node", node)
                 assert reload.code == ExitCode.OK, reload
             changed = time.time()
-            wait_for_checkpoints(11)
+            wait_for_checkpoints(10)
+            until(lambda: time.time() > changed + 15, "several windows have passed under the new limit")
         finally:
             stop.set()
         runs = [run for agent in agents for run in agent.result()]
