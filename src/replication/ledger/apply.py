@@ -313,6 +313,7 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
     proposal = item.proposal
     del state.deadlines[bisect_left(state.deadlines, (item.deadline[0], item.number, tally.proposal))]
     _count_open(state, item, -1)
+    state.recent_bytes += proposal.length  # A checkpoint can now free the proposal, however old it is.
     _remove_from(state.locks, quotas.lock_key(proposal), item.id)
     _remove_from(state.proposed_holds, proposal.target, tally.proposal)
     if proposal.claim is not None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from replication.ledger import quotas
-from replication.ledger.state import State
+from replication.ledger.state import DAY_MS, State
 
 QUIET_INTERVALS: Final = 24
-"""The number of intervals between two checkpoints while little is written.
+"""The number of intervals between two checkpoints while little is written, up to a day in all.
 
 What survives a checkpoint can fill a third of a part by itself, and every archive repeats it. Checkpoints must still
 continue, because they free the records that have expired.
@@ -31,9 +31,10 @@ def schedule_checkpoint(state: State) -> None:
         return
     rules = state.epoch.rules
     share = quotas.nominal_size(rules.audit_log_mib, state.epoch.n, quotas.Part.SHARE)
-    # The last checkpoint has replaced everything up to the approval before it, so only later entries can be freed.
+    # The last checkpoint has replaced everything up to the approval before it, so little else can have become free.
     is_quiet = 16 * (state.earlier_bytes + state.recent_bytes) < share
-    earliest_ms = state.checkpoint_ms + rules.checkpoint_interval_ms * (QUIET_INTERVALS if is_quiet else 1)
+    quiet_ms = min(QUIET_INTERVALS * rules.checkpoint_interval_ms, DAY_MS) if is_quiet else 0
+    earliest_ms = state.checkpoint_ms + max(rules.checkpoint_interval_ms, quiet_ms)
     if state.checkpoint_approval and state.time_ms < earliest_ms:
         # Full quotas refuse commands, so no other block may ever come.
         state.checkpoint_deadline_ms = earliest_ms

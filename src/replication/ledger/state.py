@@ -401,7 +401,7 @@ class State:
     """The time of that block."""
     recent_bytes: Annotated[int, FieldKind.VALUE] = 0
     earlier_bytes: Annotated[int, FieldKind.VALUE] = 0
-    """The size of the entries since that block, and of those between the previous approval and that block."""
+    """The size of the entries and the ended proposals since that block, and in the period before it. See `schedule`."""
     checkpoint_due: Annotated[int, FieldKind.VALUE] = 0
     """The height of the checkpoint that is due, or 0. See `schedule`."""
     checkpoint_deadline_ms: Annotated[int | None, FieldKind.VALUE] = None

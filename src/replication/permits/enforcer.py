@@ -608,7 +608,7 @@ class PermitEnforcer:
             review = await self._approvals.withdraw(permit, stored.withdrawal_key, self.gate.voters())
         except ReplicationError:
             return False
-        return review.has_ended or review.is_full  # The audit log has no room for the withdrawal, or for the call.
+        return review.has_ended
 
     async def in_store(self, operation: Callable[..., T], *arguments: object) -> T:
         """Run a method of the store on the store's thread."""

@@ -136,11 +136,14 @@ class ArchiveDirectory:
     def _read_all(self) -> dict[Archive, Contents | None]:
         earlier, self._read = self._read, {}
         for archive in list_archives(self.path):
-            with suppress(OSError):  # A file that was just moved is left out, and one that cannot be read is damaged.
+            try:
                 status = archive.path.stat()
                 key = archive, status.st_size, status.st_ctime_ns
-                self._read[key] = None
                 self._read[key] = earlier[key] if key in earlier else read_contents(archive.path, self._is_open)
+            except FileNotFoundError:
+                continue
+            except OSError:
+                self._read[archive, 0, 0] = None  # No file has this key, so the next survey tries again.
         return {archive: contents for (archive, _, _), contents in self._read.items()}
 
     def _remember(self, archives: Iterable[Archive]) -> list[Archive]:

@@ -185,7 +185,7 @@ class ApprovalStatus(_message.Message):
     cause: _common_pb2.TallyCause.ValueType
     """What ended the call. A call without a proposal has only the cause `TALLY_CAUSE_GRANT_ENDED`, or none."""
     is_full: _builtins.bool
-    """Whether a pending call gets no proposal until other calls end, because it has no slot or no room in the audit log."""
+    """Whether a pending call gets no proposal until other calls end, because it has no slot."""
     def __init__(
         self,
         *,

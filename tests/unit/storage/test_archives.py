@@ -90,8 +90,11 @@ def test_quiet_cluster_whose_open_proposals_fill_a_third_archives_once_a_day(bui
         archive_all(builder)
         waits.append((builder.store.state.checkpoint_deadline_ms or 0) - builder.store.state.time_ms)
     assert waits == [HOUR_MS, DAY_MS, DAY_MS]
-    builder.block(after_ms=DAY_MS)
-    assert builder.store.state.checkpoint_due
+    builder.block(after_ms=HOUR_MS)
+    assert not builder.store.state.checkpoint_due
+    ended = [item.proposal for item in builder.store.state.open.values()][:7]
+    builder.block(*(ballot for item in ended for ballot in builder.votes(item, reject="m1 m2 m3")))
+    assert builder.store.state.recent_bytes > 7 * 60_000
 
 
 def test_checkpoint_under_a_false_time_delays_none_after_a_clock_repair(builder: LedgerBuilder) -> None:

@@ -240,7 +240,7 @@ def restore(
         messages=(
             (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {restored.height}."),
             *(age_warnings if restored.includes_keys else ()),
-            *_pin_commands(restored.unpinned, shell_quote(node_dir)),
+            *_pin_commands(restored.unpinned, str(node_dir)),
             (
                 f"The other nodes expect this node at {restored.address}. If this host has a different address, "
                 f"update 'listen' in config.toml and propose the change: acp admin voters replace {name} "

@@ -22,7 +22,7 @@ from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import restricts
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.policy.file.format import LIMIT
-from replication.policy.file.limits import AmountError, CallValues, Limit, compile_limits
+from replication.policy.file.limits import AmountError, CallValues, Limit, LimitError, compile_limits
 from replication.policy.file.loading import PolicySet
 from replication.schema.permits import PermitRequest
 from replication.schema.records import MAX_CHARGES, Charge, format_amount
@@ -62,7 +62,7 @@ class Limits:
         file = self._set.select(request.account)
         covering = [limit for limit in self.limits if limit.file is file and restricts(limit.tools, request.tool)]
         if len(covering) > MAX_CHARGES:
-            raise AmountError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
+            raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
         if len(self._values) >= 2 * MAX_BUCKETS:
             self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
         values = CallValues(request)
@@ -89,7 +89,7 @@ class Limits:
             charges = self.charges(request, totals)
         except AmountError as error:
             failure = Diagnostic(None, str(error), summary=str(error))
-            return Evaluation(Answer.INVALID, str(error), diagnostics=(failure,))
+            return Evaluation(Answer.INVALID, str(error), diagnostics=(failure,) * isinstance(error, LimitError))
         if charges and not charges[0][0].file.content.is_shadow:
             evaluation = replace(evaluation, charges=tuple(charge for _, charge in charges))
         excess = {index: found for index, pair in enumerate(charges) if (found := _objection(*pair, totals))}

@@ -703,7 +703,7 @@ class PermitService:
         newest = self._states[-1]
         is_charged = request.digest in newest.charged_calls
         limited = self._limits.apply(request, outcome, Totals.of(newest, now_ms), is_charged=is_charged)
-        if limited.diagnostics is not outcome.diagnostics:
+        if limited.diagnostics and limited.diagnostics is not outcome.diagnostics:
             self._queue.errors.add(self._evaluator.policy_input(request, now_ms), limited)
         return limited
 

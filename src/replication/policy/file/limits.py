@@ -39,6 +39,10 @@ class AmountError(ValueError):
     """A call has no valid amount or no valid value of `per`. The message never quotes the call."""
 
 
+class LimitError(AmountError):
+    """The limits of a call cannot be evaluated, which may be a mistake in the policy file."""
+
+
 class CallValues:
     """The variables of one masked call, each of which is parsed at most once."""
 
@@ -55,7 +59,7 @@ class CallValues:
         try:
             return expression.value(bind({name: view.arguments for name, view in views.items()}))
         except (LookupError, ExpressionError) as error:
-            raise AmountError(explain_failure(expression, error)) from error
+            raise LimitError(explain_failure(expression, error)) from error
 
     def _view(self, name: str) -> PlainView:
         if name not in self._views:
@@ -119,7 +123,7 @@ class Limit:
             value = "" if self.per is None else _value(call.evaluate(self.per))
             units = AMOUNT_UNIT if self.sum is None else _amount(call.evaluate(self.sum))
         except AmountError as error:
-            raise AmountError(f"the limit {self.name} {error}") from error
+            raise type(error)(f"the limit {self.name} {error}") from error
         per = "" if self.per is None else sha256(f"{self.id} {value}".encode()).hexdigest()[:32]
         amounts = format_amount(units), format_amount(self.max)
         return Charge(self.id, self.window_ms, *amounts, per, self.settings.exceeded), value
