@@ -80,11 +80,16 @@ def make_calls(cluster: Cluster, agent: str, stop: Event, *, is_reviewed: bool) 
 
 
 def approve(cluster: Cluster, proposal_id: str) -> None:
-    """Stand in for the approvers. The voter that signs everything completes the quorum."""
+    """Stand in for the approvers of two voters. The voter that signs everything completes the quorum."""
+    approvals = 0
     with cluster.client() as client:
-        for node in CORRECT[:2]:
-            with suppress(RemoteError):  # The node may not have the proposal yet. The agent then asks again.
+        for node in CORRECT:
+            # A node may not have the proposal yet, or may have found the limit full and rejected the call.
+            with suppress(RemoteError):
                 client.vote(proposal_id, "approve", "checked", node=node)
+                approvals += 1
+            if approvals == 2:
+                return
 
 
 def read_entries(files: Iterable[Path]) -> list[dict[str, Any]]:
