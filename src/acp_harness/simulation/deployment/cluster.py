@@ -340,7 +340,9 @@ class Cluster:
                 continue
             with suppress(RemoteError):  # The run may kill the node.
                 evidence = {"text": "x" * 60_000}
-                self.humans.finish(self.operators.propose("escalate", "filler", evidence, expiry_ms=1, node=voter))
+                # The default salt depends on the client's TLS key, which differs between two runs of one seed.
+                filler = self.operators.propose("escalate", "filler", evidence, expiry_ms=1, salt="0" * 32, node=voter)
+                self.humans.finish(filler)
         self.engine.violate("archive", f"the nodes did not archive block {height}")
 
     async def govern(self, change: object, target: str = "") -> bool:
