@@ -338,7 +338,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         excess: The positions in `charges` of the limits that the call exceeds, of which a `review` verdict warns.
         charges: What the call adds to each limit, if the verdict is `limited` or `review` outside shadow mode.
         grants: The proposal numbers of the grants that gave a value of the call its origin.
-        code: What caused the verdict, or in shadow mode the `shadow` value. `reason` says the same for people.
+        code: What caused the verdict, or in shadow mode the `shadow` value. `reason` says the same for humans.
     """
 
     number: Number

@@ -35,7 +35,7 @@ class TotalsReplay:
                 self._add(key, end_ms, Fraction(int(units), 10**18))
 
     def begin_block(self, time_ms: int, *, is_repair: bool) -> None:
-        """Move to the time of the next block. What has expired at a false time stays expired after a clock repair."""
+        """Move to the time of the next block. A clock repair revives no amount that expired at a false time."""
         if is_repair or len(self._amounts) + len(self._charged) > self._sweep_size:
             self._charged = {key: end for key, end in self._charged.items() if end >= self._time_ms and not is_repair}
             earlier = self._amounts

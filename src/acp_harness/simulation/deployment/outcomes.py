@@ -83,7 +83,7 @@ class Outcomes:
                 self._engine.violate("recovery", f"these fail after the remedies {named}: {broken}")
 
     def _wait_for_checkpoint(self) -> None:
-        """Let the time between two checkpoints pass at once. Nobody runs a command."""
+        """Let the time between two checkpoints pass at once. No operator acts."""
         for process in self._cluster.processes:
             process.clock_error_ms += self._cluster.rules.checkpoint_interval_ms
         self._cluster.humans.block(RETRY_SECONDS)

@@ -175,7 +175,7 @@ def _step_clocks(
 
 
 def _step_clocks_briefly(direction: int, cluster: Cluster, agents: Agents) -> None:
-    """Step all clocks by five minutes, correct them, and wait as long as the step. Nobody runs a command."""
+    """Step all clocks by five minutes, correct them, and wait as long as the step. No operator acts."""
     _step_clocks(direction, cluster, agents, steps_ms=(1000 * SMALL_STEP_SECONDS,))
     cluster.humans.block(SMALL_STEP_SECONDS - 2 * WORK_SECONDS)  # The run waits for the remaining time.
 

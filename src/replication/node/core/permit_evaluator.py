@@ -48,7 +48,7 @@ class Judgment(NamedTuple):
 
     @classmethod
     def error(cls, code: VerdictCode, explanation: str) -> Judgment:
-        """Return an `error` verdict. Its reason repeats the code, which people look up in the troubleshooting guide."""
+        """Return an `error` verdict. Its reason repeats the code, which users look up in the troubleshooting guide."""
         return cls(VerdictValue.ERROR, f"{code}: {explanation}", code)
 
 
