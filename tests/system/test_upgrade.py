@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[2]
 NEXT = PROTOCOL_VERSION + 1
 
 NEXT_RELEASE = [
-    ("_util/limits.py", "PROTOCOL_VERSION: Final = ", "1 + "),
+    ("_util/limits.py", "\nPROTOCOL_VERSION: Final = ", "1 + "),
     # A new field: each vote has a confidence.
     ("schema/records.py", '    requested_by: RequestedBy = ""\n    height: Number = 0\n',
      "    confidence: Number = 0\n"),
@@ -39,7 +39,7 @@ NEXT_RELEASE = [
     # A new record type: each voter submits a greeting at the start of an epoch.
     ("schema/records.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], '
      'bases=(Record,), tag="greeting")\nSignable = Greeting | '),
-    ("schema/records.py", "| SignedBallot | Signed[", "Greeting | "),
+    ("schema/records.py", "| SignedBallot\n    | Signed[", "Greeting | "),
     ("schema/records.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
     ("node/core/state_machine.py", "        self.local_voter.begin_epoch()\n",
      "        from replication.schema.records import Greeting\n"

@@ -32,7 +32,7 @@ from replication.node.runtime.quotas import CALLS
 from replication.ordering.application import CommandError
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import Permit, read_request, withdrawal_hash
-from replication.schema.records import Close, Disclosure, Proposal, TallyCause
+from replication.schema.records import Close, Disclosure, Proposal, Tally, TallyCause
 from replication.storage.database import Store
 from replication.storage.proofs import decision_certificate, root_proof
 
@@ -293,5 +293,7 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
         decision = Decision.NO_QUORUM if known.decision is Decision.APPROVED else known.decision
         return ApprovalStatus(known.id, decision, reason=f"{known.id} has ended and is archived", cause=known.cause)
     ending = ENDINGS.get(known.cause, "was not decided in time")
+    if known.cause is TallyCause.BLOCKED:
+        ending += f" by {store.data(known.tally, Tally).blocked_by}"
     reason = f"{known.id} {ending}" if known.decision is Decision.NO_QUORUM else ""
     return ApprovalStatus(known.id, known.decision, certificate.decode(), reason, cause=known.cause)
