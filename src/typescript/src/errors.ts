@@ -49,7 +49,7 @@ export class PermitError extends ReplicationError {
   readonly proposalId: string;
 
   constructor(message: string, options: PermitErrorOptions = {}) {
-    super(REFUSAL.test(message.slice(0, 200)) ? message : `no permit: ${message}`, options);
+    super(REFUSAL.test(String(message).slice(0, 200)) ? message : `no permit: ${message}`, options);
     this.reasons = options.reasons ?? {};
     this.proposalId = options.proposalId ?? "";
   }
