@@ -23,7 +23,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.checkpoints import ARCHIVING_RULES, archives_in
 from tests.support.real_cluster import APPROVE_ALL, Cluster, until
 
-from agent_consensus.errors import PermitDeniedError, PermitPendingError
+from agent_consensus.errors import PermitDeniedError, PermitPendingError, PermitUnavailableError
 from replication.cli.common.main import ExitCode
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -72,6 +72,11 @@ def make_calls(cluster: Cluster, agent: str, stop: Event, *, is_reviewed: bool) 
                     permit = permits.permit(agent, "refund", arguments, idempotency_key=str(asked), wait=False)
                 except PermitPendingError as pending:
                     approve(cluster, pending.proposal_id)
+                except PermitUnavailableError as error:
+                    # While a voter is down, the others can disagree on whether a nearly full limit has room.
+                    if not any(reason.startswith("limit: ") for reason in error.reasons.values()):
+                        raise
+                    break
                 else:
                     proof, *_ = json.loads(permit.text)["verdicts"].values()
                     runs.append(Run(proof["verdict"]["request"], amount, asked, time.time()))
