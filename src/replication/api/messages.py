@@ -1183,6 +1183,7 @@ class ProbePermitRequest(Request[PermitProbe], frozen=True):
 
     nonce: Name
     requested_ms: Number
+    clock_skew_ms: Number = 0
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):

@@ -137,7 +137,8 @@ def authenticate(
     skew_seconds = abs(request.created_ms - now_ms) // 1000
     if skew_seconds > pki.CLOCK_ALLOWANCE.total_seconds():
         raise RenewalError(
-            f"The time in the request differs from the issuer's time by {skew_seconds} s. Check both clocks."
+            f"The time in the request differs from the issuer's time by {skew_seconds} s. "
+            + ("Check both clocks." if request.created_ms > now_ms else "If a retry fails too, check both clocks.")
         )
 
 

@@ -20,8 +20,8 @@ from replication.schema.records import Block, Header, Signed
 class BlockRefusedError(PeerError, reason="BLOCK_REFUSED"):
     """A peer sent a block that failed validation.
 
-    The cluster replaces a coordinator that proposes an invalid block. If the message mentions clocks, synchronize the
-    clocks of both hosts. Otherwise check that the peer runs the same release and is not compromised.
+    The cluster replaces a coordinator that proposes an invalid block. If the message mentions a timestamp, follow its
+    advice. Otherwise check that the peer runs the same release and is not compromised.
     """
 
 
@@ -92,9 +92,12 @@ def check_time(sender: str, block: Block, floor_ms: int, now_ms: int, max_clock_
     # The parent may be dated ahead of the local clock, and a correct coordinator has to date its block later still.
     latest = max(floor_ms + 1, now_ms + max_clock_skew_ms)
     if not earliest <= block.header.time_ms <= latest:
+        advice = "check the clocks of both hosts"
+        if block.header.time_ms < earliest:  # A delay explains any age.
+            advice = "a node is probably overloaded. `acp doctor` shows whether the clocks differ instead"
         raise BlockRefusedError(
             f"block {block.height} from {sender} has timestamp {block.header.time_ms} ms, outside the range {earliest} "
-            f"to {latest}; check the clocks of both hosts"
+            f"to {latest}; {advice}"
         )
 
 

@@ -26,6 +26,7 @@ from replication.schema.permits import (
     VerdictProof,
     VerdictValue,
     agreeing,
+    describe_skew,
     select_excerpts,
     summarize_reasons,
     verdict_from_counts,
@@ -271,8 +272,10 @@ class PendingCalls:
         """
         self._calls[collector.request.digest] = collector, settled
 
-    def receive(self, voter: Voter, raw: bytes) -> int:
+    def receive(self, voter: Voter, raw: bytes, skew_ms: int = 0) -> int:
         """Count the verdicts in a voter's `SignedVerdicts` message, and return how many it contains.
+
+        `skew_ms` is the amount by which the message was dated after its arrival.
 
         Raises:
             MalformedError: The message is invalid. None of its verdicts is counted.
@@ -291,7 +294,11 @@ class PendingCalls:
             raise MalformedError("the signature of the verdict batch is invalid")
         for index, verdict in awaited:
             if verdict.request in calls:  # A batch may contain two verdicts on one request.
-                calls[verdict.request][0].add(voter.id, batch, index)
+                collector = calls[verdict.request][0]
+                # Until the next request tells it of the skew, the voter takes the age of a request for a delay.
+                if skew_ms > collector.voters.rules.max_clock_skew_ms and verdict.code is VerdictCode.POLICY_OVERLOADED:
+                    collector.fail(voter.id, f"{VerdictCode.CLOCK_SKEW}: {describe_skew(skew_ms)}")
+                collector.add(voter.id, batch, index)
                 self._settle(verdict.request)
             elif is_late(voter.id, verdict):
                 self.outvoted.add(voter.id, verdict)

@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from agent_consensus.formats.transcripts import Transcript
+from replication._util.times import host_time_ms
 from replication.api import methods
 from replication.client.config import Endpoint
 from replication.client.credentials import Credentials
@@ -59,7 +60,7 @@ class _VoterStream:
         self,
         transport: Transport,
         endpoint: Endpoint,
-        on_verdicts: Callable[[bytes], int],
+        on_verdicts: Callable[[bytes, int], int],
         on_failure: Callable[[str], None],
         uploads: Uploads,
     ) -> None:
@@ -67,6 +68,8 @@ class _VoterStream:
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self._outstanding = 0
+        self._skew_ms = 0
+        """The minimum amount by which the voter's clock is ahead. No delay can increase it."""
         self._uploads = uploads
         self._allowed_notices = 0
         """How many more times the voter may ask for a transcript, or respond without a verdict."""
@@ -144,7 +147,9 @@ class _VoterStream:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the error.
             while await self._should_send.wait():
                 requests = self._take_batch()
-                message = RequestPermitsRequest(requests=[request.line for request in requests])
+                message = RequestPermitsRequest(
+                    requests=[request.line for request in requests], clock_skew_ms=self._skew_ms
+                )
                 if any(request.secrets for request in requests):
                     message.secrets.extend(request.secrets for request in requests)
                 if self._uploads.has_parts and not self.outbox:  # An upload must not overtake its request.
@@ -160,7 +165,7 @@ class _VoterStream:
 
     def _take_batch(self) -> list[PermitRequest]:
         digests = []
-        size = 0
+        size = 16  # The room for `clock_skew_ms`.
         for digest, request in self.outbox.items():
             size += len(request.line) + len(request.secrets) + 8  # Protobuf adds a tag and a length to both.
             if size > MAX_BATCH_BYTES:
@@ -172,7 +177,8 @@ class _VoterStream:
         async for message in call:
             response = RequestPermitsResponse.FromString(message)
             verdicts = response.verdicts
-            self._outstanding -= self._on_verdicts(verdicts) if verdicts else 0
+            self._skew_ms = max(0, response.clock_ms - host_time_ms())
+            self._outstanding -= self._on_verdicts(verdicts, self._skew_ms) if verdicts else 0
             self._allowed_notices -= len(response.missing_transcripts) or not verdicts
             if self._outstanding < 0 or self._allowed_notices < 0:  # Otherwise one voter could flood the enforcer.
                 raise ResponseError("the voter sent more verdicts than were requested")

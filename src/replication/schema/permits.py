@@ -732,6 +732,14 @@ def approved_arguments(permit: Permit, sent: bytes) -> bytes:
         raise InvalidToolCallError("a secret has changed since the call was approved. Repeat the call") from None
 
 
+def describe_skew(skew_ms: int) -> str:
+    """Explain a `clock_skew` error. `skew_ms` is how far the node's clock is ahead, or behind if it is negative."""
+    return (
+        f"the node's clock is {abs(skew_ms) / 1000:.0f} s {'ahead of' if skew_ms > 0 else 'behind'} the caller's; "
+        "check the clocks of both hosts"
+    )
+
+
 def summarize_reasons(reasons: Mapping[str, str]) -> str:
     """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it."""
     by_reason: dict[str, list[str]] = {}

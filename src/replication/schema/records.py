@@ -361,7 +361,7 @@ class VerdictCode(StrEnum):
     UNAUTHORIZED_AGENT = "unauthorized_agent"
     """The enforcement point's TLS certificate does not name the agent."""
     CLOCK_SKEW = "clock_skew"
-    """The clocks of the enforcement point and the node differ too much."""
+    """The clocks of the enforcement point and the node differ too much. A delay never causes this error."""
     QUEUE_QUOTA = "queue_quota"
     """Too many of the account's requests wait for the policy."""
     CPU_QUOTA = "cpu_quota"
@@ -369,7 +369,7 @@ class VerdictCode(StrEnum):
     POLICY_QUOTA = "policy_quota"
     """The account or its enforcement point has used too much of the policy's CPU time."""
     POLICY_OVERLOADED = "policy_overloaded"
-    """The request expired while it waited for the policy."""
+    """The request waited too long for the node or for its policy."""
     POLICY_FAILED = "policy_failed"
     """The policy raised an exception, crashed, timed out or could not reach its server."""
 

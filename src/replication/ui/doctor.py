@@ -131,8 +131,9 @@ async def _check_permits(config: ClientConfig, observed: Observations, seconds: 
     async def probe(voter: Voter | VoterInfo, attempts: int = PROBE_ATTEMPTS) -> ProbeResult:
         now_ms = host_time_ms()
         request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
+        skew_ms = max(0, observed.statuses[voter.id].clock_skew_ms)
         try:
-            response = await client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
+            response = await client.call(ProbePermitRequest(request.call_id, now_ms, skew_ms), node=voter.id)
         except ReplicationError as error:
             # A node accepts one probe a second from a caller. Agents do not notice that limit, so wait for a turn.
             if isinstance(error, RemoteError) and error.reason == RpcReason.TOO_MANY_CALLS and attempts > 1:

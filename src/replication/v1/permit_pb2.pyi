@@ -34,6 +34,11 @@ class RequestPermitsRequest(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     TRANSCRIPTS_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
+    CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
+    clock_skew_ms: _builtins.int
+    """The `clock_ms` of the latest response minus the sender's time when it read that response, or 0 if that is negative.
+    It selects the code with which the node refuses an old request, and never makes the node accept a request.
+    """
     @_builtins.property
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The `permitrequest` records in canonical JSON. The whole message has at most 128 KiB."""
@@ -52,10 +57,11 @@ class RequestPermitsRequest(_message.Message):
         requests: _abc.Iterable[_builtins.bytes] | None = ...,
         transcripts: _abc.Iterable[Global___TranscriptPart] | None = ...,
         secrets: _abc.Iterable[_builtins.str] | None = ...,
+        clock_skew_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "secrets", b"secrets", "transcripts", b"transcripts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_skew_ms", b"clock_skew_ms", "requests", b"requests", "secrets", b"secrets", "transcripts", b"transcripts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -110,10 +116,13 @@ class RequestPermitsResponse(_message.Message):
     VERDICTS_FIELD_NUMBER: _builtins.int
     WANTS_TRANSCRIPTS_FIELD_NUMBER: _builtins.int
     MISSING_TRANSCRIPTS_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
     verdicts: _builtins.bytes
     """A `signedverdicts` record in canonical JSON, or empty if the response concerns only transcripts."""
     wants_transcripts: _builtins.bool
     """Whether the voter reads transcripts. An enforcement point starts uploads only while the latest value is true."""
+    clock_ms: _builtins.int
+    """The node's time when it sent this response."""
     @_builtins.property
     def missing_transcripts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The digests of the requests whose uploads continued a transcript that the voter lacks. The voter asks only once."""
@@ -124,10 +133,11 @@ class RequestPermitsResponse(_message.Message):
         verdicts: _builtins.bytes = ...,
         wants_transcripts: _builtins.bool = ...,
         missing_transcripts: _abc.Iterable[_builtins.str] | None = ...,
+        clock_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_transcripts", b"missing_transcripts", "verdicts", b"verdicts", "wants_transcripts", b"wants_transcripts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "missing_transcripts", b"missing_transcripts", "verdicts", b"verdicts", "wants_transcripts", b"wants_transcripts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -956,19 +966,23 @@ class ProbePermitRequest(_message.Message):
 
     NONCE_FIELD_NUMBER: _builtins.int
     REQUESTED_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     nonce: _builtins.str
     """A random ID, which becomes the `call_id` of the probe."""
     requested_ms: _builtins.int
     """The caller's current time."""
+    clock_skew_ms: _builtins.int
+    """The minimum amount by which the caller has found the node's clock to be ahead of its own, or 0."""
     def __init__(
         self,
         *,
         nonce: _builtins.str = ...,
         requested_ms: _builtins.int = ...,
+        clock_skew_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nonce", b"nonce", "requested_ms", b"requested_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_skew_ms", b"clock_skew_ms", "nonce", b"nonce", "requested_ms", b"requested_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

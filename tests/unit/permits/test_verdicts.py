@@ -7,6 +7,8 @@ from itertools import combinations_with_replacement, permutations, product
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
@@ -70,7 +72,7 @@ def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]
         ({"agent": "crew-2"}, "error", "unauthorized_agent"),
         ({"agent": "crew-2", "cluster": "cd" * 32}, "error", "unauthorized_agent"),
         ({"requested_ms": NOW + 5001}, "error", "clock_skew"),
-        ({"requested_ms": NOW - 5001}, "error", "clock_skew"),
+        ({"requested_ms": NOW - 5001}, "error", "policy_overloaded"),
         ({"agent": "crew/closed"}, "deny", "closed"),
     ],
 )
@@ -81,6 +83,18 @@ def test_permit_precheck_refuses_ineligible_requests(
     judgment = evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
     assert judgment is not None
     assert (judgment.value, reason in judgment.reason) == (value, True)
+
+
+@given(st.integers(-20_000, 20_000), st.integers(0, 20_000), st.integers(0, 20_000))
+def test_permit_precheck_with_any_skew_and_delays_blames_only_a_wrong_clock(skew: int, there: int, back: int) -> None:
+    """The node's clock is ahead by `skew`. The request takes the time `there`, and the last response took `back`."""
+    evaluator = PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: None)
+    judgment = evaluator.precheck(call(), ["agent-7"], NOW + skew + there, 5000, max(0, skew - back))
+    assert (judgment is None) == (abs(skew + there) <= 5000)
+    if judgment is not None:
+        is_proven = skew + there < -5000 or skew - back > 5000
+        assert judgment.code == ("clock_skew" if is_proven else "policy_overloaded")
+        assert abs(skew) > 5000 or not is_proven
 
 
 def test_permit_precheck_with_fixed_name_above_the_tls_certificate_refuses(evaluator: PermitEvaluator) -> None:

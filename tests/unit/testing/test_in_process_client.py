@@ -15,7 +15,10 @@ from tests.support.real_cluster import until
 from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, PENDING, POLICY, Agent
 
 from agent_consensus import Gate, PermitClient, protect
-from replication.errors import CallerError, OperatorError, PermitDeniedError
+from replication._util.times import clock_offset
+from replication.errors import CallerError, OperatorError, PermitDeniedError, PermitUnavailableError
+from replication.permits import enforcer
+from replication.schema.permits import PermitRequest, mask_request
 from replication.testing import InProcessClient
 
 application_client = PermitClient("unix:/nonexistent")
@@ -148,3 +151,18 @@ def test_mistaken_arguments_are_errors_and_leave_the_client_usable(permits: Any)
         with pytest.raises(CallerError):
             mistake()
     permits.approve(call)
+
+
+def test_call_that_is_delayed_on_a_busy_machine_is_refused_as_overload(
+    permits: InProcessClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mask_slowly(request: PermitRequest) -> PermitRequest:
+        clock_offset.nanoseconds += 6 * 10**9
+        return mask_request(request)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(enforcer, "mask_request", mask_slowly)
+        with pytest.raises(PermitUnavailableError) as refusal:
+            refund(80)
+    assert [reason.partition(":")[0] for reason in refusal.value.reasons.values()] == ["policy_overloaded"]
+    assert refund(80) == 80

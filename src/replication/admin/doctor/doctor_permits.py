@@ -26,6 +26,7 @@ _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd o
 _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's settings."
+_LOAD_ADVICE: Final = "Check the CPU load of the node and the sidecar. If the policy is slow, increase permits.workers."
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or reduce permits.retention_days."
@@ -40,7 +41,7 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     VerdictCode.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
     VerdictCode.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
     VerdictCode.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
-    VerdictCode.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
+    VerdictCode.POLICY_OVERLOADED: ("permit requests that waited too long for the node or its policy", _LOAD_ADVICE),
     VerdictCode.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
     Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),
     Problem.VERDICTS_DROPPED: ("verdicts dropped early because the verdict log is full", _LOG_ADVICE),

@@ -28,7 +28,7 @@ from replication.policy.checks.secrets import HIDDEN_ADDRESS
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.connections import CONNECT
-from replication.schema.permits import PermitRequest, VerdictValue, read_object
+from replication.schema.permits import PermitRequest, VerdictValue, describe_skew, read_object
 from replication.schema.records import MAX_REASON, VerdictCode
 from replication.schema.secrets import has_masks, hides_address, texts_of
 from replication.schema.status_list import Hold
@@ -81,6 +81,13 @@ _POLICY_ERRORS: Final = (
     VerdictCode.POLICY_FAILED,
 )
 
+_TOO_OLD: Final = Judgment.error(
+    VerdictCode.POLICY_OVERLOADED,
+    "the request waited too long before the node read it, because the node or the caller's host is overloaded; "
+    "retry later",
+)
+"""The verdict on a request that is no longer fresh. Unlike a slow policy, it is an error in shadow mode too."""
+
 PROBLEM_CAUSES: Final = (*_REQUEST_ERRORS, *_POLICY_ERRORS, *Problem)
 """The causes by which a node counts its problems with permit requests."""
 
@@ -89,7 +96,7 @@ def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
     """Return whether an outcome is the policy's result, or an error that a lack of policy capacity caused."""
     if isinstance(outcome, Evaluation):
         return True
-    return outcome.code in _POLICY_ERRORS
+    return outcome.code in _POLICY_ERRORS and outcome != _TOO_OLD
 
 
 def judgment_of(evaluation: Evaluation) -> Judgment:
@@ -162,11 +169,15 @@ class PermitEvaluator:
         self._is_shadow = is_shadow
 
     def check_origin(
-        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
+        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int, skew_ms: int = 0
     ) -> Judgment | None:
         """Return the verdict on a request with the wrong cluster, agent or time, or None.
 
         `agents` are the agents that the enforcement point's TLS certificate names.
+
+        Only a message that arrives before it was sent proves that a clock is wrong, because a delay explains any age.
+        A request therefore shows only that the node's clock is behind. That it is ahead shows in the node's responses,
+        and the enforcement point reports that amount as `skew_ms`.
         """
         # This check comes first, because every other verdict is attributed to the agent.
         # The TLS certificate must cover the fixed name, which selects the policy file, the limits and the count of
@@ -181,19 +192,17 @@ class PermitEvaluator:
             return Judgment.error(VerdictCode.INVALID_REQUEST, "the request is for another cluster")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
-            return Judgment.error(
-                VerdictCode.CLOCK_SKEW,
-                f"the request time differs from the node's clock by {(request.requested_ms - now_ms) / 1000:+.0f} "
-                "s; check the clocks of both hosts",
-            )
+            proven_ms = min(now_ms - request.requested_ms, skew_ms)
+            is_skewed = abs(proven_ms) > max_clock_skew_ms
+            return Judgment.error(VerdictCode.CLOCK_SKEW, describe_skew(proven_ms)) if is_skewed else _TOO_OLD
         return None
 
     def precheck(
-        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
+        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int, skew_ms: int = 0
     ) -> Judgment | None:
         """Return the verdict on a request that the policy must not evaluate, or None. See `check_origin`."""
         return (
-            self.check_origin(request, agents, now_ms, max_clock_skew_ms)
+            self.check_origin(request, agents, now_ms, max_clock_skew_ms, skew_ms)
             or self._held(request, self._restriction_on(request.agent, request.tool))
             or self.remembered(request, now_ms)
         )

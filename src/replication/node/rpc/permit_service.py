@@ -148,6 +148,7 @@ class _Stream:
         queued: The requests that are waiting for a transcript or for the policy, or are being evaluated.
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
+        skew_ms: How far the node's clock is ahead, according to the latest message.
     """
 
     owner: str
@@ -159,6 +160,7 @@ class _Stream:
     queued: dict[_QueuedRequest, None] = field(default_factory=dict)
     is_uploading: bool = False
     must_respond: bool = False
+    skew_ms: int = 0
     unanswered_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -361,7 +363,10 @@ class PermitService:
         stream.is_uploading = self._wants_transcripts()
         stream.must_respond = False
         response = RequestPermitsResponse(
-            verdicts=verdicts, wants_transcripts=stream.is_uploading, missing_transcripts=stream.transcripts.missing
+            verdicts=verdicts,
+            wants_transcripts=stream.is_uploading,
+            missing_transcripts=stream.transcripts.missing,
+            clock_ms=host_time_ms(),
         )
         stream.transcripts.missing.clear()
         return response.SerializeToString()
@@ -438,7 +443,7 @@ class PermitService:
         """Start the evaluation of the permit requests in one message."""
         now_ms = self._begin_turn()
         by_account: dict[str, list[PermitRequest]] = {}
-        requests, parts = _read_message(message, PROBE_NAME if stream.prober else stream.owner)
+        requests, parts, stream.skew_ms = _read_message(message, PROBE_NAME if stream.prober else stream.owner)
         endings = self._receive_parts(stream, parts) if parts and self._wants_transcripts() else ()
         for request in requests:
             by_account.setdefault(stream.prober or request.account, []).append(request)
@@ -497,9 +502,9 @@ class PermitService:
         admitted = []
         for request in requests:
             if stream.prober:
-                judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
+                judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms, stream.skew_ms)
             else:
-                judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
+                judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms, stream.skew_ms)
             # Shadow mode allows a request that is over its CPU budget, so the request must still be validated.
             if refusal is _IN_DEBT and self._is_shadow(account):
                 judgment = judgment or _check_contents(request)
@@ -805,7 +810,9 @@ class PermitService:
         request = probe_request(self._cluster, rpc_request.nonce, rpc_request.requested_ms)
 
         async def one_message() -> AsyncIterator[bytes]:
-            yield RequestPermitsRequest(requests=[request.line]).SerializeToString()
+            yield RequestPermitsRequest(
+                requests=[request.line], clock_skew_ms=rpc_request.clock_skew_ms
+            ).SerializeToString()
 
         if not self._probes.try_acquire(caller.identity.uri, time.monotonic()):
             raise RequestRejectedError(RpcReason.TOO_MANY_CALLS, "A caller may request one probe per second.")
@@ -919,7 +926,7 @@ def _require_size(message: bytes) -> None:
         raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
 
 
-def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart]]:
+def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart], int]:
     """Decode a message from an enforcement point, without parsing arguments or transcript entries."""
     try:
         decoded = RequestPermitsRequest.FromString(message)
@@ -935,7 +942,7 @@ def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], S
     parts = decoded.transcripts
     if len(parts) > MAX_ITEMS or any(len(part.account) > 256 or len(part.request) > 64 for part in parts):
         raise field_error("transcripts", f"must have at most {MAX_ITEMS} parts, each with a valid request and account")
-    return requests, parts
+    return requests, parts, decoded.clock_skew_ms
 
 
 def _check_contents(request: PermitRequest) -> Judgment | None:
