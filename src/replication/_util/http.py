@@ -1,17 +1,40 @@
-"""An HTTP server that runs an ASGI application on a `Listener`, for the console and the sidecar."""
+"""The HTTP server of the sidecar, the console, the issuer and the mirror: uvicorn on a `Listener`.
+
+By itself, uvicorn waits forever for a slow client, and parses whatever arrives on any number of connections before the
+application learns who sent it. `_Protocol` adds the missing bounds. Optional packages, such as httptools and
+websockets, are never used.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Final
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from dataclasses import dataclass, field
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, cast
 
+import h11
 from uvicorn.config import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from replication._util.listener import Connection, Listener, connection_limit
+from replication._util.listener import ANONYMOUS, REQUEST_SECONDS, Connection, Listener, connection_limit
+
+MAX_HEAD_BYTES: Final = 32 * 1024
+"""The maximum size of an unfinished head, and of the requests that a client sends ahead of a response."""
+
+MAX_HEADERS: Final = 128
+"""The maximum number of headers in a request. Each takes hundreds of bytes of memory, however short it is."""
+
+READ_BYTES: Final = 16 * 1024
+"""The most that is read from a connection in one turn. As chunks of one byte, it takes tens of milliseconds."""
+
+TRANSFER_SECONDS: Final = 60.0
+"""The time in which a client must send a request's body, or read a response."""
 
 STOP_SECONDS: Final = 1.0
 """The grace period for running requests at shutdown. It is limited because event streams never end by themselves."""
@@ -30,12 +53,126 @@ def connection_of(scope: Message) -> Connection:
     return connection
 
 
+@dataclass(slots=True)
+class _Shared:
+    """What the connections of one server share. `serve_http` describes `identify` and `refusals`."""
+
+    identify: Callable[[Connection, bytes], str]
+    refusals: Mapping[HTTPStatus, bytes]
+    buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(READ_BYTES)))
+    queues: dict[str, deque[Callable[[], None]]] = field(default_factory=dict)
+    """The waiting steps of each client that has had its turn in this iteration of the event loop."""
+
+    def take_turn(self, client: str) -> None:
+        """Run a client's next step, and leave its other steps for later iterations."""
+        if self.queues[client]:
+            asyncio.get_running_loop().call_soon(self.take_turn, client)
+            self.queues[client].popleft()()
+        else:
+            del self.queues[client]
+
+
+class _Protocol(H11Protocol, asyncio.BufferedProtocol):
+    """Uvicorn's HTTP/1.1 protocol, with time limits and a fair queue.
+
+    Each client has one read parsed per iteration of the event loop, however many connections it has.
+    """
+
+    def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: Connection) -> None:
+        super().__init__(config, state, {"connection": connection})
+        self._shared = shared
+        self._connection = connection
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        transport.set_write_buffer_limits(1)  # Every wait for a slow reader then starts with `pause_writing`.
+        self._connection.before_end = self.timeout_keep_alive_handler
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._unset_keepalive_if_required()  # After a reset, uvicorn's timer would keep the buffers in memory.
+        for timer in self._timers.values():
+            timer.cancel()
+        self._connection.on_lost()
+        self._connection.before_end = self._connection.on_lost = lambda: None
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._shared.buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = bytes(self._shared.buffer[:nbytes])
+        if self._connection.holder == ANONYMOUS and self.conn.their_state is h11.IDLE:
+            self._connection.holder = self._shared.identify(self._connection, data)
+        self.data_received(data)
+
+    def handle_events(self) -> None:
+        """Parse the received data now, or else stop reading until the client's turn."""
+        client = self._connection.holder
+        if not self.conn.trailing_data[0]:
+            return
+        if client in self._shared.queues:
+            self.flow.pause_reading()
+            self._shared.queues[client].append(self._parse)
+        else:
+            self._shared.queues[client] = deque([self._parse])
+            self._shared.take_turn(client)
+
+    def _parse(self) -> None:
+        if self.transport.is_closing():
+            return
+        self.flow.resume_reading()
+        super().handle_events()
+        state = self.conn.their_state
+        self._limit("head", REQUEST_SECONDS, is_waiting=state is h11.IDLE)
+        self._limit("body", TRANSFER_SECONDS, is_waiting=state is h11.SEND_BODY)
+        if len(self.headers or ()) > MAX_HEADERS:
+            self.send_400_response("")
+        elif len(self.conn.trailing_data[0]) > MAX_HEAD_BYTES:
+            self._close(None)
+        elif state is not h11.SEND_BODY:  # After a pipelined request or an Upgrade, uvicorn would miss a disconnect.
+            self.flow.resume_reading()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._limit("response", TRANSFER_SECONDS, is_waiting=True)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._limit("response", TRANSFER_SECONDS, is_waiting=False)
+
+    def _limit(self, part: str, seconds: float, *, is_waiting: bool) -> None:
+        """End the connection if the server waits too long for one part of an exchange."""
+        if is_waiting and part not in self._timers:
+            self._timers[part] = self.loop.call_later(seconds, self._connection.end)
+        elif not is_waiting and part in self._timers:
+            self._timers.pop(part).cancel()
+
+    def send_400_response(self, msg: str) -> None:
+        self._close(HTTPStatus.BAD_REQUEST if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE) else None)
+
+    def timeout_keep_alive_handler(self) -> None:
+        """Close the connection. Status 408 tells the client that the application has not seen its request."""
+        self._close(HTTPStatus.REQUEST_TIMEOUT if self.conn.our_state is h11.IDLE else None)
+
+    def _close(self, status: HTTPStatus | None) -> None:
+        if status in self._shared.refusals and not self.transport.is_closing():
+            body = self._shared.refusals[status]
+            head = f"HTTP/1.1 {status:d} {status.phrase}\r\nContent-Type: application/json\r\nConnection: close"
+            self.transport.write(f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
+        if self.cycle is not None:  # The application must not continue the response.
+            self.cycle.disconnected = True
+        self.transport.close()
+
+
 async def serve_http(
     application: Any,
     *sockets: socket.socket,
     tls: ssl.SSLContext | None = None,
     keep_alive_seconds: int = 5,
     connections: int = 0,
+    identify: Callable[[Connection, bytes], str] = lambda _connection, _data: ANONYMOUS,
+    refusals: Mapping[HTTPStatus, bytes] | None = None,
 ) -> None:
     """Serve an ASGI application until the task is cancelled.
 
@@ -46,33 +183,33 @@ async def serve_http(
         keep_alive_seconds: The time that a connection may stay idle between requests.
         connections: The maximum number of connections, for a process that needs file descriptors for other work. The
             default of 0 uses `connection_limit`.
+        identify: A function that names the client of an unidentified connection from unparsed data, so that the request
+            does not wait behind those of strangers. The name selects only a queue, and authorizes nothing.
+        refusals: The JSON bodies of status 400, for invalid HTTP, and of status 408, for a connection that the server
+            closes between requests. By default, the server closes such a connection without a response.
     """
     state = ServerState()
+    shared = _Shared(identify, refusals or {HTTPStatus.BAD_REQUEST: b"{}"})
     config = Config(
         application,
-        http="h11",
+        http=_Protocol,
         ws="none",
         lifespan="off",
         proxy_headers=False,
         timeout_keep_alive=keep_alive_seconds,
+        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
         log_config=None,
         log_level="error",
         access_log=False,
     )
     config.load()
-
-    def protocol(connection: Connection) -> asyncio.Protocol:
-        protocol_class: Any = config.http_protocol_class  # Uvicorn's own server instantiates it the same way.
-        instance: asyncio.Protocol = protocol_class(
-            config=config, server_state=state, app_state={"connection": connection}
-        )
-        return instance
-
     try:
-        await Listener(protocol, connections or connection_limit(), tls).serve(*sockets)
+        await Listener(partial(_Protocol, config, state, shared), connections or connection_limit(), tls).serve(
+            *sockets
+        )
     finally:
         for _ in range(2):
             if state.tasks:
                 await asyncio.wait({*state.tasks}, timeout=STOP_SECONDS)
             for open_connection in [*state.connections]:
-                open_connection.transport.close()
+                cast("_Protocol", open_connection).timeout_keep_alive_handler()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import logging
 import os
 import resource
@@ -46,6 +47,9 @@ MAX_REQUEST_CHUNKS: Final = 32
 
 BACKLOG: Final = 1024
 """The length of the accept queue. All subscribers of a node reconnect at once when its status list changes."""
+
+ACCEPT_BATCH: Final = 16
+"""The number of connections that a listener accepts before it lets other tasks run."""
 
 HIGH_WATERMARK: Final = 3 / 4
 """The fraction of the connection limit above which eviction starts."""
@@ -258,9 +262,14 @@ class Connection:
     """An accepted connection, with the name of its client and the monotonic time of its last use in seconds."""
 
     connection: socket.socket
+    listener: socket.socket
     holder: str = ANONYMOUS
     since: float = field(default_factory=time.monotonic)
     transport: asyncio.Transport | None = None
+    before_end: Callable[[], object] = lambda: None
+    """A function that `end` calls first, with which the protocol can still tell the client."""
+    on_lost: Callable[[], object] = lambda: None
+    """A function that an HTTP server calls when either side has closed the connection."""
 
     def mark_used(self, holder: str) -> None:
         """Record that the client named `holder` has just used this connection."""
@@ -269,6 +278,7 @@ class Connection:
 
     def end(self) -> None:
         """Shut the connection down."""
+        self.before_end()
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
         # A transport that is not reading would miss the shutdown and keep its file descriptor.
@@ -317,7 +327,9 @@ class Listener:
             connection.end()
 
     async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
-        while True:
+        for attempt in itertools.count(1):
+            if attempt % ACCEPT_BATCH == 0:  # A flood would otherwise starve the other tasks.
+                await asyncio.sleep(0)
             try:
                 accepted, address = await asyncio.get_running_loop().sock_accept(listener)
             except OSError as error:  # Log one line. The servers of asyncio log up to a hundred tracebacks per failure.
@@ -328,13 +340,12 @@ class Listener:
             if self._admits is not None and not await self._admits(address[0]):
                 accepted.close()
                 continue
-            connection = Connection(accepted)
+            connection = Connection(accepted, listener)
             self._connections.add(connection)
             self._has_connections.set()
             if self._capacity.is_near_limit(len(self._connections)):
                 self._sweep()
             tasks.create_task(self._start_protocol(connection))
-            await asyncio.sleep(0)  # Yield after each accept, so that a flood cannot starve other tasks.
 
     async def _start_protocol(self, connection: Connection) -> None:
         seconds = None if self._tls is None else REQUEST_SECONDS

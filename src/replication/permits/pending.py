@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -31,9 +31,6 @@ LONG_POLL_SECONDS: Final = 10.0
 
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
-
-Turn = Callable[[], Awaitable[None]]
-"""A function that returns when the caller's quota allows more work."""
 
 
 class _Enforcer(Protocol):
@@ -82,22 +79,20 @@ class PendingCallFeed:
         if not self._attended[key]:
             del self._attended[key]
 
-    async def calls(self, scope: Scope, wait_seconds: float, turn: Turn) -> list[PendingCall]:
+    async def calls(self, scope: Scope, wait_seconds: float) -> list[PendingCall]:
         """Return the calls in a scope. Wait for up to `wait_seconds` while there are calls and none is decided."""
         deadline = asyncio.get_running_loop().time() + wait_seconds
         calls = await self._refreshed(scope)
         while calls and all(call.status == "pending" for call in calls) and await self._wait(calls, deadline):
-            await turn()
             calls = await self._enforcer.in_store(self._store.open_calls, scope)
         described = []
         for call in calls:  # One at a time, so that a long list does not delay other callers.
-            await turn()
             stored = await self._enforcer.in_store(self._store.find, call.key)
             if stored is not None and stored.permit is not None:
                 described.append(self.describe(stored, stored.permit))
         return described
 
-    async def next_decision(self, scope: Scope, wait_seconds: float, turn: Turn) -> PendingCall | None:
+    async def next_decision(self, scope: Scope, wait_seconds: float) -> PendingCall | None:
         """Return a decided call that no other worker is resuming, or None if there is none within `wait_seconds`."""
         deadline = asyncio.get_running_loop().time() + wait_seconds
         if not wait_seconds:
@@ -108,7 +103,6 @@ class PendingCallFeed:
                 return self.describe(stored, stored.permit)
             if not await self._wait(await self._enforcer.in_store(self._store.open_calls, scope), deadline):
                 return None
-            await turn()
 
     def describe(self, stored: StoredCall, permit: Permit) -> PendingCall:
         """Return a stored call as its application sees it."""

@@ -23,7 +23,6 @@ from replication.sidecar.adapter import Backend
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.server import Server
 from replication.sidecar.service import ROUTES
-from replication.sidecar.workers import Workers
 
 MAX_REPORTED_REFUSALS: Final = 20
 """The number of destinations whose refusal the user is told about. The program learns of every refusal."""
@@ -74,9 +73,8 @@ class _Services:
 
     async def serve(self, sidecar: socket.socket, listener: socket.socket, control: socket.socket) -> None:
         """Serve both sockets until the sandbox ends, and then withdraw the reviews of its connections."""
-        workers = Workers()
         # Without tokens, the program can act only under its own name, whatever credentials it finds.
-        server = Server(Backend(self._enforcer.gate, self._enforcer, workers), ROUTES, None, DEFAULT_OPEN_REQUESTS)
+        server = Server(Backend(self._enforcer.gate, self._enforcer), ROUTES, None, DEFAULT_OPEN_REQUESTS)
         settings = ListenerSettings(SIDECAR_ADDRESS, "acp run", self._agent)
         async with asyncio.TaskGroup() as group:
             tasks = [
@@ -87,7 +85,6 @@ class _Services:
             for task in tasks:
                 task.cancel()
         await self._permits.close()
-        await workers.close()
 
     async def _obey(self, control: socket.socket) -> None:
         """Apply the keeper's messages until the sandbox ends."""

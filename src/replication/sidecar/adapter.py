@@ -1,11 +1,11 @@
 """The interface between the sidecar and its adapters.
 
 An adapter is a module with a tuple of `Route` objects, which `service.ROUTES` lists. Before a route's handler runs, the
-server has authenticated the caller, charged the caller's account and read the bounded body. A handler then has three
+server has authenticated the caller, checked the caller's quotas and read the bounded body. A handler then has three
 steps:
 
 ```python
-def _read_call(body: bytes) -> ToolCall:      # pure and at module level, because it may run in another process
+def _read_call(body: bytes) -> ToolCall:      # pure, because it may run in another thread
     document = read_body(body, _Document)
     return ToolCall(agent="", tool=document.tool, arguments=encode_arguments(document.arguments))
 
@@ -22,6 +22,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -43,7 +44,6 @@ from replication.errors import (
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
-    PermitPendingError,
     PermitUnavailableError,
     ReplicationError,
     StorageError,
@@ -52,14 +52,13 @@ from replication.permits.store import Scope
 from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.secrets import mask_text
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
-from replication.sidecar.accounts import Account, metered
-from replication.sidecar.callers import Caller, NotAuthenticatedError
+from replication.sidecar.accounts import Account
+from replication.sidecar.callers import Caller, Headers, NotAuthenticatedError, header_values
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate, GateResult
     from replication.permits.enforcer import PermitEnforcer
     from replication.schema.permits import Permit
-    from replication.sidecar.workers import Workers
 
 T = TypeVar("T")
 
@@ -67,24 +66,8 @@ MAX_INLINE_BYTES: Final = 8 * 1024
 """The size of the largest body that is parsed on the event loop. The slowest such body takes a few milliseconds."""
 
 
-VOTER_SECONDS_PER_BYTE: Final = 1e-6
-"""The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
-
-VOTER_SECONDS_PER_TRANSCRIPT_BYTE: Final = 2e-8
-"""The CPU time that an account pays for each new byte of a transcript. Text is much faster to parse than arguments."""
-
-ORDINARY_STEP_SECONDS: Final = 0.002
-SLOW_CALL_FACTOR: Final = 4
-"""The surcharge on the enforcer's CPU time above `ORDINARY_STEP_SECONDS`.
-
-Arguments that are slow for the enforcer to validate are just as slow for each voter.
-"""
-
-PROPOSAL_SECONDS: Final = 0.01
-"""The CPU time that an account pays for a pending or withdrawn call, which can cost the voters a consensus round."""
-
-LOOKUP_SECONDS: Final = 0.002
-"""The CPU time that an account pays for each call in a list, whose status the sidecar requests from the voters."""
+PARSER_THREADS: Final = 2
+"""The number of threads for larger bodies. An account uses one at a time, so one is free during an agent's flood."""
 
 RESPONSE_SECONDS: Final = 0.5
 """The part of a route's timeout that is reserved for responding after a wait for approvers."""
@@ -174,7 +157,7 @@ class Backend:
     gate: Gate
     enforcer: PermitEnforcer | None
     """None if the sidecar was started with --gate-only."""
-    workers: Workers
+    parsers: Executor = field(default_factory=lambda: ThreadPoolExecutor(PARSER_THREADS, "parser"))
     transcripts: TranscriptCache = field(default_factory=TranscriptCache)
 
 
@@ -186,7 +169,7 @@ class Request:
     path: str
     """The path as it was sent, without percent-decoding or normalization."""
     query: str
-    headers: Sequence[tuple[bytes, bytes]]
+    headers: Headers
     """The headers, with lowercase names."""
     body: bytes
     deadline: float
@@ -213,11 +196,10 @@ class Request:
         Raises:
             InvalidToolCallError: The header is repeated.
         """
-        wanted = name.lower().encode()
-        values = [value for key, value in self.headers if key == wanted]
+        values = header_values(self.headers, name)
         if len(values) > 1:
             raise InvalidToolCallError(f"the header {name} must not be repeated")
-        return values[0].decode("latin-1") if values else None
+        return values[0] if values else None
 
     def require_json(self) -> None:
         """Raise `InvalidToolCallError` unless the request declares its body as JSON in UTF-8."""
@@ -226,14 +208,13 @@ class Request:
             raise InvalidToolCallError(f"the Content-Type must be application/json, not {content_type!r:.80}")
 
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
-        """Return `function(body, *arguments)`, computed in a worker process if the body is large.
+        """Return `function(body, *arguments)`, computed in a thread if the body is large.
 
-        The function must be at module level, and must raise only `InvalidToolCallError`. Its result must be picklable
-        and small, such as `ToolCall` objects.
+        The function must be pure. Its result must be small, such as `ToolCall` objects.
         """
         if len(self.body) <= MAX_INLINE_BYTES:
             return function(self.body, *arguments)
-        return await self._backend.workers.run(self._account, function, self.body, *arguments)
+        return await self._account.in_thread(self._backend.parsers, function, self.body, *arguments)
 
     def check(self, agent: str = "") -> GateResult:
         """Return the status of the caller, or of an agent in its family.
@@ -278,18 +259,13 @@ class Request:
             PermitError: The tool must not run.
         """
         call = self._bind(call)
-        size = len(call.arguments) + len(call.context) + len(call.request)
-        async with self._account.slot(size) as release:
-            self._account.charge(size * VOTER_SECONDS_PER_BYTE)
+        release = await self._account.take_slot(len(call.arguments) + len(call.context) + len(call.request))
+        try:
             if call.transcript is not None:
                 call = structs.replace(call, transcript=self._keep(limited(call.transcript)))
-            seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
-            try:
-                admitting = self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)), on_pending=release)
-                return await metered(admitting, self._charge_for_voters)
-            except PermitPendingError:
-                self._account.charge(PROPOSAL_SECONDS)
-                raise
+            return await self._enforcer().admit(call, self._wait_for(wait_seconds), on_pending=release)
+        finally:
+            release()
 
     def shadow_warning(self, permit: Permit) -> str:
         """Return a warning if only shadow mode allowed the call of a permit, or else an empty string."""
@@ -310,32 +286,25 @@ class Request:
             PermitError: The caller may not act as the call's agent, or the withdrawal failed.
         """
         call = self._bind(call)
-        async with self._account.slot():
-            self._account.charge(PROPOSAL_SECONDS)
-            await self._enforcer().withdraw(call)
+        await self._enforcer().withdraw(call)
 
     async def pending_calls(self, query: CallQuery) -> list[PendingCall]:
         """Return the caller's pending calls that a query selects, or raise `PermitError`."""
         scope = self._scope(query.agent, query.conversation)
         with _as_outage():
-            calls = await self._enforcer().pending.calls(scope, self._wait_for(query), self._account.turn)
-        self._account.charge(LOOKUP_SECONDS * len(calls))
-        return calls
+            return await self._enforcer().pending.calls(scope, self._wait_for(query.wait_seconds))
 
     async def next_decision(self, query: CallQuery) -> PendingCall | None:
         """Return one of the caller's decided calls that no other worker is resuming, or raise `PermitError`."""
         scope = self._scope(query.agent, query.conversation)
-        self._account.charge(PROPOSAL_SECONDS)
         with _as_outage():
-            return await self._enforcer().pending.next_decision(scope, self._wait_for(query), self._account.turn)
+            return await self._enforcer().pending.next_decision(scope, self._wait_for(query.wait_seconds))
 
     async def withdraw_pending(self, call: CallReference) -> None:
         """Withdraw one of the caller's pending calls by its ID, or raise `PermitError`."""
         scope = self._scope(call.agent, request=call.id)
-        async with self._account.slot():
-            self._account.charge(PROPOSAL_SECONDS)
-            with _as_outage():
-                await self._enforcer().abandon(scope)
+        with _as_outage():
+            await self._enforcer().abandon(scope)
 
     def _scope(self, name: str, conversation: str | None = None, request: str | None = None) -> Scope:
         if len(conversation or "") > MAX_KEY_LENGTH:
@@ -345,11 +314,11 @@ class Request:
             account_of(agent, self.caller.fixed_parts), agent, conversation and mask_text(conversation), request
         )
 
-    def _wait_for(self, query: CallQuery) -> float:
-        return max(0, min(query.wait_seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
+    def _wait_for(self, seconds: float) -> float:
+        return max(0, min(seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
 
     def _keep(self, transcript: Transcript) -> Transcript:
-        """Return the cache's copy of a transcript, and charge the caller for the entries that are new.
+        """Return the cache's copy of a transcript.
 
         The copy outlives the request, so that the next call can continue it and a slow voter can still receive it.
         """
@@ -357,15 +326,11 @@ class Request:
         account = self.caller.account
         now = time.monotonic()
         known = transcript.longest_prefix(lambda head: cache.get(account, head, now) is not None)
-        self._account.charge((transcript.weight - known.weight) * VOTER_SECONDS_PER_TRANSCRIPT_BYTE)
         try:
             base = cache.get(account, known.head, now) or Transcript()
             return cache.extend(account, base, transcript.since(len(base)), now)
         except TranscriptQuotaError as error:
             raise PermitUnavailableError(f"the sidecar cannot store the transcript: {error}. Try again later") from None
-
-    def _charge_for_voters(self, cpu_seconds: float) -> None:
-        self._account.charge(SLOW_CALL_FACTOR * max(0, cpu_seconds - ORDINARY_STEP_SECONDS))
 
     def _bind(self, call: ToolCall) -> ToolCall:
         """Return the call with the agent name and account that the caller has proved.

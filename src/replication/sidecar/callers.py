@@ -7,6 +7,7 @@ own user at a socket for any agent.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,7 +15,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, MAX_PARTS, c
 from agent_consensus.protocol import AGENT_HEADER
 from replication._util.addresses import UNIX
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
-from replication.sidecar.tokens import Grant, TokenStore
+from replication.sidecar.tokens import TOKEN, Grant, TokenStore
 
 
 class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSED"):
@@ -99,20 +100,28 @@ ANY_AGENT: Final = Caller(EVERY_TARGET, EVERY_TARGET, 1)
 """A caller at a socket for any agent whose request has neither a token nor the header that names the agent."""
 
 
-def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
-    """Identify the caller from the unparsed head of a request, so that the caller also pays for parsing the head.
+Headers = Sequence[tuple[bytes, bytes]]
+
+
+def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> str:
+    """Return the account in whose turn unparsed data is parsed, or an empty string. This authenticates nobody."""
+    if not listener.needs_token:
+        return listener.agent or EVERY_TARGET
+    token = TOKEN.search(data.decode("latin-1"))
+    grant = tokens.look_up(token[0]) if token and tokens else None
+    return "" if grant is None else _caller_of(grant).account
+
+
+def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
+    """Identify the caller of a request.
 
     Raises:
         PermitError: The token is missing or invalid, or the request names an agent that the caller may not act as.
     """
-    grant = _grant(head, listener, tokens)
-    if grant is None:
-        caller = ANY_AGENT
-    elif grant.is_gateway:
-        caller = Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
-    else:
-        caller = Caller(grant.name, grant.name, grant.name.count("/") + 1)
-    names = _header_values(head, AGENT_HEADER)
+    token = path.removeprefix("/").partition("/")[0] if listener.is_forward_auth else _bearer_token(headers)
+    grant = _grant(token, listener, tokens)
+    caller = ANY_AGENT if grant is None else _caller_of(grant)
+    names = header_values(headers, AGENT_HEADER)
     if not names:
         return caller
     # Proxies merge repeated headers with commas.
@@ -123,9 +132,14 @@ def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | N
     return Caller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
 
 
-def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:
+def _caller_of(grant: Grant) -> Caller:
+    if grant.is_gateway:
+        return Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
+    return Caller(grant.name, grant.name, grant.name.count("/") + 1)
+
+
+def _grant(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:
     """Return the identity that the listener or the token proves, or None if the listener lets the caller choose."""
-    token = _path_token(head) if listener.is_forward_auth else _bearer_token(head)
     if token is None and not listener.needs_token:
         return None if listener.agent is None else Grant(listener.agent)
     grant = tokens.look_up(token) if token and tokens else None
@@ -138,26 +152,15 @@ def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -
     return grant
 
 
-def _bearer_token(head: bytes) -> str | None:
-    values = _header_values(head, "Authorization")
+def _bearer_token(headers: Headers) -> str | None:
+    values = header_values(headers, "Authorization")
     if not values:
         return None
     scheme, _, token = values[0].partition(" ")
     return token if len(values) == 1 and scheme.lower() == "bearer" else ""
 
 
-def _path_token(head: bytes) -> str:
-    target = head.partition(b" ")[2].partition(b" ")[0]
-    return target.removeprefix(b"/").partition(b"/")[0].decode("latin-1")
-
-
-def _header_values(head: bytes, name: str) -> list[str]:
-    """Return the first two values of a header, which is enough to detect a repetition."""
-    lowercase = head.lower()
-    marker = f"\n{name.lower()}:".encode()
-    values: list[str] = []
-    position = 0
-    while len(values) < 2 and (position := lowercase.find(marker, position)) >= 0:
-        position += len(marker)
-        values.append(head[position : head.index(b"\n", position)].strip().decode("latin-1"))
-    return values
+def header_values(headers: Headers, name: str) -> list[str]:
+    """Return each value of a header."""
+    wanted = name.lower().encode()
+    return [value.decode("latin-1") for key, value in headers if key == wanted]

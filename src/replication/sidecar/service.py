@@ -16,7 +16,6 @@ from replication.sidecar.adapter import Backend, Route
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.server import Server
 from replication.sidecar.tokens import TokenStore
-from replication.sidecar.workers import Workers
 
 if TYPE_CHECKING:
     from replication.permits.enforcer import PermitEnforcer
@@ -40,12 +39,10 @@ async def serve(
         ListenError: An address cannot be bound.
     """
     async with AsyncExitStack() as stack:
-        workers = Workers()
-        stack.push_async_callback(workers.close)
         if enforcer is not None:
             stack.push_async_callback(enforcer.close)
         sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
-        server = Server(Backend(gate, enforcer, workers), ROUTES, tokens, max_open_requests)
+        server = Server(Backend(gate, enforcer), ROUTES, tokens, max_open_requests)
         gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
         _log.info("listening on %s", ", ".join(map(_describe, listeners)))
         await server.serve(sockets)

@@ -20,7 +20,7 @@ from replication.errors import CallerError, OperatorError
 
 TOKEN_PREFIX: Final = "acp_"  # noqa: S105  # Not a secret. It lets secret scanners recognize tokens.
 
-_TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{64}}")
+TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{64}}")
 
 
 class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,7 +55,7 @@ class TokenStore:
 
     def look_up(self, token: str) -> Grant | None:
         """Return the identity that a token proves, or None if the token is unknown, revoked or unreadable."""
-        return _read_grant(self._file_of(token)) if _TOKEN.fullmatch(token) else None
+        return _read_grant(self._file_of(token)) if TOKEN.fullmatch(token) else None
 
     def grants(self) -> dict[Path, Grant]:
         """Return the identity of every valid token, by the token's file."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -23,17 +22,13 @@ from replication.permits.store import SCHEMA, CallStore
 from replication.schema.epochs import Epoch
 from replication.schema.secrets import mask_text
 from replication.sidecar import native
-from replication.sidecar.accounts import MAX_EVALUATING_CALLS, Account, Share
+from replication.sidecar.accounts import Account
 from replication.sidecar.adapter import Backend, Request
 from replication.sidecar.callers import ANY_AGENT
-from replication.sidecar.workers import Workers
 from replication.testing._node import ENFORCER, NO_DIRECTORY, InProcessNode
 from replication.testing._thread import LoopThread
 
-T = TypeVar("T")
-
 _ROUTES: Final = {route.path: route for route in native.ROUTES}
-_UNTHROTTLED: Final = Share(cpu=math.inf, calls=MAX_EVALUATING_CALLS)
 
 
 class InProcessSidecar(_http.Sidecar):
@@ -43,12 +38,13 @@ class InProcessSidecar(_http.Sidecar):
         super().__init__(None, None)
         self._thread = thread
         self._enforcer = _Enforcer(node)
-        self._backend = Backend(self._enforcer.gate, self._enforcer, _InlineWorkers())
-        self._account = Account(lambda: _UNTHROTTLED)
+        self._backend = Backend(self._enforcer.gate, self._enforcer)
+        self._account = Account()
 
     async def stop(self) -> None:
         """Stop the enforcer, and discard its pending calls."""
         await self._enforcer.close()
+        self._backend.parsers.shutdown()
 
     def _send(self, request: _http.Request) -> _http.Reply:
         return self._thread.run(self._respond(request))
@@ -69,11 +65,6 @@ class InProcessSidecar(_http.Sidecar):
             error.args = (mask_text(str(error)),)
             response = route.refuse(error)
         return _http.Reply(response.status, response.body)
-
-
-class _InlineWorkers(Workers):
-    async def run(self, account: Account, function: Callable[..., T], *arguments: object) -> T:
-        return function(*arguments)
 
 
 class _Enforcer(PermitEnforcer):

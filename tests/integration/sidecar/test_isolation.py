@@ -1,4 +1,4 @@
-"""One agent's flood must not use up another agent's share of the sidecar.
+"""One agent's flood must not lock another agent out of the sidecar.
 
 The server runs in this process with an enforcer that the tests can block, so no test depends on timing.
 `tests/benchmarks/bench_sidecar.py` measures the latency with real voters.
@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
+import re
 import socket
-import time
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -22,14 +22,13 @@ from tests.support.fleet import Fleet
 from tests.support.sidecar import http_request
 
 from agent_consensus.calls import ToolCall
-from replication.errors import InvalidToolCallError, PermitUnavailableError
+from replication._util import http, listener
 from replication.gate.gate import Gate
 from replication.sidecar import accounts, native, server
-from replication.sidecar.accounts import ALONE, DEFAULT_OPEN_REQUESTS, SHARED, Account, Accounts, Share, metered
+from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS, Account
 from replication.sidecar.adapter import MAX_INLINE_BYTES, Backend, Request, Response, Route, json_response
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.tokens import TokenStore
-from replication.sidecar.workers import Workers
 
 
 class BlockingEnforcer:
@@ -57,8 +56,12 @@ class BlockingEnforcer:
         return SimpleNamespace(text="permit", request=call, verdicts={}, certificate="")
 
 
-async def _parser_process(request: Request) -> Response:
-    return json_response(await request.parse(eval))  # The body is an expression. Workers cannot import this module.
+async def _parse(request: Request) -> Response:
+    return json_response(await request.parse(lambda body: PARSERS[body.strip()]()))
+
+
+async def _large(_request: Request) -> Response:
+    return Response(200, bytes(accounts.MAX_OPEN_BYTES))
 
 
 async def _impatient(request: Request) -> Response:
@@ -66,9 +69,11 @@ async def _impatient(request: Request) -> Response:
     raise AssertionError
 
 
+PARSERS: dict[bytes, Callable[[], object]] = {}
 ROUTES = (
     *native.ROUTES,
-    Route("POST", "/eval", _parser_process),
+    Route("POST", "/parse", _parse),
+    Route("GET", "/large", _large),
     Route("POST", "/quick", _impatient, timeout_seconds=1),
 )
 
@@ -77,11 +82,13 @@ class Bench:
     def __init__(self, directory: Path, listening: socket.socket, max_open_requests: int) -> None:
         self.enforcer = BlockingEnforcer()
         self.tokens = TokenStore(directory)
-        self.workers = Workers()
-        backend = Backend(Gate.from_directory(Fleet(directory).directory), cast(Any, self.enforcer), self.workers)
+        backend = Backend(Gate.from_directory(Fleet(directory).directory), cast(Any, self.enforcer))
         self.server = server.Server(backend, ROUTES, self.tokens, max_open_requests)
         self.writers: list[asyncio.StreamWriter] = []
         self._address = listening.getsockname()
+
+    def account(self, name: str) -> Account:
+        return self.server.accounts.get(name, Account())
 
     async def send(self, request: bytes) -> asyncio.StreamReader:
         reader, writer = await asyncio.open_connection(*self._address)
@@ -112,14 +119,13 @@ async def serving(directory: Path, max_open_requests: int) -> AsyncIterator[Benc
             task.cancel()
             with suppress(asyncio.CancelledError):
                 await task
-            await bench.workers.close()
 
 
 def run(
     directory: Path, scenario: Callable[[Bench], Awaitable[None]], max_open_requests: int = DEFAULT_OPEN_REQUESTS
 ) -> None:
     async def main() -> None:
-        async with asyncio.timeout(60), serving(directory, max_open_requests) as bench:
+        async with asyncio.timeout(30), serving(directory, max_open_requests) as bench:
             await scenario(bench)
 
     asyncio.run(main())
@@ -130,24 +136,16 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.005)
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_flood_under_many_names_gets_only_its_accounts_calls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_shared: bool
-) -> None:
-    monkeypatch.setattr(accounts, "SLOT_SECONDS", 3600)
-    monkeypatch.setattr(accounts, "ACTIVE_SECONDS", 3600)
-    limit = (SHARED if is_shared else ALONE).calls
+def test_flood_under_many_names_gets_only_its_accounts_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts, "MAX_EVALUATING_CALLS", 4)
 
     async def scenario(bench: Bench) -> None:
-        if is_shared:
-            await bench.ask(bench.call("bob"))
         request = bench.call("crew/eve", "block", agent="crew/eve/##")
         for number in range(40):
             await bench.send(request.replace(b"##", b"%02d" % number))
-        await until(lambda: bench.server.accounts.use("crew/eve").open_requests == 40)
-        await until(lambda: bench.enforcer.blocked >= limit)
+        await until(lambda: bench.account("crew/eve").open_requests == 40)
         assert (await bench.ask(bench.call("bob")))[0] == 200
-        assert bench.enforcer.blocked == limit
+        assert bench.enforcer.blocked == 4
         assert {(call.tool, call.fixed_parts) for call, _ in bench.enforcer.calls} == {("pay", 1), ("block", 2)}
 
     run(tmp_path, scenario)
@@ -160,7 +158,7 @@ def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monke
         for _ in range(4):
             await bench.send(bench.call("many", "block"))
         await bench.send(bench.call("large", "block", context={"a": "a" * 4000}))
-        await until(lambda: bench.enforcer.blocked == 5)  # Slow calls free their slots.
+        await until(lambda: bench.enforcer.blocked == 5)
         statuses = [
             (await bench.ask(bench.call(agent, context={"a": "a" * 1000})))[0] for agent in ("many", "large", "bob")
         ]
@@ -168,9 +166,8 @@ def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monke
         for writer in bench.writers:
             writer.close()
         await until(lambda: bench.enforcer.blocked == 0)  # A disconnect cancels the call.
-        await until(lambda: not bench.server.connection_counts)
         assert (await bench.ask(bench.call("many")))[0] == 200
-        assert bench.server.accounts.use("large").open_bytes == 0
+        assert not bench.account("large").open_bytes
 
     run(tmp_path, scenario, max_open_requests=4)
 
@@ -181,54 +178,37 @@ def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monke
 def test_calls_for_which_voters_have_no_room_wait_unless_others_wait_for_approvers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tool: str, size: int, admitted: int
 ) -> None:
-    monkeypatch.setattr(accounts, "SLOT_SECONDS", 0)
     monkeypatch.setattr(accounts, "MAX_EVALUATING_CALLS", 4)
     monkeypatch.setattr(accounts, "MAX_EVALUATING_BYTES", 1000)
 
     async def scenario(bench: Bench) -> None:
         for _ in range(8):
             await bench.send(bench.call("eve", tool, context={"a": "a" * size}))
-        await until(lambda: bench.server.accounts.use("eve").open_requests == 8 and bench.enforcer.blocked >= admitted)
+        await until(lambda: bench.account("eve").open_requests == 8 and bench.enforcer.blocked >= admitted)
         assert (await bench.ask(bench.call("bob")))[0] == 200
         assert bench.enforcer.blocked == admitted
         for writer in bench.writers[:7]:
             writer.close()
-        await until(lambda: (bench.server.accounts.use("eve").open_requests, bench.enforcer.blocked) == (1, 1))
+        await until(lambda: (bench.account("eve").open_requests, bench.enforcer.blocked) == (1, 1))
 
     run(tmp_path, scenario)
 
 
-def test_account_debt_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accounts, "MAX_DEBT_SECONDS", 0.01)
-    account = Accounts().unauthenticated
-    account.charge(3600)
-    asyncio.run(asyncio.wait_for(account.turn(), 30))
-
-
-def test_health_check_is_answered_during_unauthenticated_flood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accounts, "MAX_DEBT_SECONDS", 3600)
-    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 2)
-
+@pytest.mark.parametrize("flooder", ["eve", ""])
+@pytest.mark.parametrize("path", ["/v1/status", "/healthz"])
+def test_request_behind_a_flood_on_many_connections_is_served_in_turn(tmp_path: Path, flooder: str, path: str) -> None:
     async def scenario(bench: Bench) -> None:
-        bench.server.accounts.unauthenticated.charge(3600)
-        for _ in range(8):
-            await bench.send(http_request("/v1/status"))
-        await until(lambda: bench.server.connection_counts[""] >= 4)
-        assert (await bench.ask(http_request("/healthz")))[0] == 200
-
-    run(tmp_path, scenario, max_open_requests=2)
-
-
-def test_account_in_debt_waits_before_its_request_is_parsed(tmp_path: Path) -> None:
-    async def scenario(bench: Bench) -> None:
-        bench.server.accounts.use("eve").charge(3600)
-        bench.server.accounts.unauthenticated.charge(3600)
-        waiting = [await bench.send(request) for request in (bench.call("eve", ""), http_request("/v1/status"))]
-        await until(lambda: bench.server.connection_counts["eve"])
-        assert (await bench.ask(bench.call("bob")))[0] == 200
-        for reader in waiting:
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(reader.read(1), 0.01)
+        flood = http_request("/v1/status", token=bench.tokens.create(flooder) if flooder else "")
+        request = http_request(path, token="" if path == "/healthz" else bench.tokens.create("bob"))
+        readers = [await bench.send(b"") for _ in range(101)]
+        for writer in bench.writers[:100]:
+            writer.write(flood)
+        responses = [asyncio.create_task(reader.read(12)) for reader in readers[:100]]
+        await asyncio.wait(responses, return_when=asyncio.FIRST_COMPLETED)
+        bench.writers[100].write(request)
+        assert await readers[100].read(12) == b"HTTP/1.1 200"
+        assert sum(response.done() for response in responses) < 50
+        assert all(await asyncio.gather(*responses))
 
     run(tmp_path, scenario)
 
@@ -238,68 +218,110 @@ def test_connection_flood_leaves_other_agent_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
 ) -> None:
     monkeypatch.setattr(server, "connection_limit", lambda _: 32)
-    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 4)
-    monkeypatch.setattr(server, "REQUEST_SECONDS", 3600)
+    monkeypatch.setattr(listener, "REQUEST_SECONDS", 3600)
 
     async def scenario(bench: Bench) -> None:
         await bench.send(bench.call("bob", "block"))
         await until(lambda: bench.enforcer.blocked)
-        bench.server.accounts.unauthenticated.charge(3600)
-        bench.server.accounts.use("eve").charge(3600)
         request = {"silent": b"", "unauthenticated": http_request("/v1/status"), "authenticated": bench.call("eve")}
-        for _ in range(100):
-            await bench.send(request[flood])
+        readers = [await bench.send(request[flood]) for _ in range(100)]
         assert (await bench.ask(bench.call("bob")))[0] == 200
-        assert (bench.enforcer.blocked, bench.server.connection_counts.total() <= 32) == (1, True)
+        for reader in readers[:50]:
+            assert b"HTTP/1.1 408" in await reader.read()
+        assert bench.enforcer.blocked == 1
 
-    run(tmp_path, scenario, max_open_requests=4)
+    run(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("start", [b"", b"POST /v1/permit HTTP/1.1\r\n"])
-def test_connection_without_a_request_in_time_gets_status_408(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: bytes
+@pytest.mark.parametrize("kind", ["silent", "idle", "head", "second head", "body", "chunk"])
+def test_unfinished_request_is_closed_and_gets_408_only_if_it_is_safe_to_repeat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    monkeypatch.setattr(server, "REQUEST_SECONDS", 0.5)
+    monkeypatch.setattr(listener, "SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(listener, "REQUEST_SECONDS", 0.1 if kind == "silent" else 3600)
+    monkeypatch.setattr(server, "KEEP_ALIVE_SECONDS", 0.1 if kind == "idle" else 3600)
+    monkeypatch.setattr(http, "REQUEST_SECONDS", 0.1 if "head" in kind else 3600)
+    monkeypatch.setattr(http, "TRANSFER_SECONDS", 0.1)
 
     async def scenario(bench: Bench) -> None:
-        assert (await bench.ask(start))[0] == 408
-        await until(lambda: not bench.server.connection_counts)
+        call = bench.call("eve")
+        head, _, body = call.partition(b"Content-Length")
+        body = body.partition(b"\r\n\r\n")[2]
+        sent, expected = {
+            "silent": (b"", [b"408"]),
+            "idle": (call, [b"200", b"408"]),
+            "head": (head, [b"408"]),
+            "second head": (call + head, [b"200", b"408"]),
+            "body": (head + b"Content-Length: 999\r\n\r\n" + body, []),
+            "chunk": (head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(body), body), []),
+        }[kind]
+        assert re.findall(rb"HTTP/1.1 (\d+)", await (await bench.send(sent)).read()) == expected
+        await until(lambda: not bench.account("eve").open_requests)
+        assert len(bench.enforcer.calls) == expected.count(b"200")
 
     run(tmp_path, scenario)
 
 
-def test_large_body_that_never_finishes_parsing_blocks_only_its_account(tmp_path: Path) -> None:
+def test_unread_response_counts_toward_the_byte_quota_until_its_connection_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(bench: Bench) -> None:
-        def evaluate(agent: str, expression: str, padding: int = MAX_INLINE_BYTES) -> bytes:
-            return http_request("/eval", expression.encode() + b" " * padding, token=bench.tokens.create(agent))
-
-        marker = tmp_path / "started"
-        endless = evaluate("eve", f"open({str(marker)!r}, 'w') and __import__('time').sleep(3600)")
-        for _ in range(4):
-            await bench.send(endless)
-        await until(marker.exists)
-        process_id = "__import__('os').getpid()"
-        assert await bench.ask(evaluate("bob", process_id, padding=0)) == (200, os.getpid())
-        status, worker = await bench.ask(evaluate("bob", process_id))
-        assert (status, worker != os.getpid()) == (200, True)
+        await bench.send(http_request("/large", token=bench.tokens.create("eve")))
+        await until(lambda: bench.account("eve").open_bytes)
+        assert [(await bench.ask(bench.call(agent)))[0] for agent in ("eve", "bob")] == [503, 200]
+        monkeypatch.setattr(http, "TRANSFER_SECONDS", 0.1)
+        reader = await bench.send(http_request("/large", token=bench.tokens.create("mallory")))
+        await reader.read(1)
+        await until(lambda: not bench.account("mallory").open_bytes)
 
     run(tmp_path, scenario)
 
 
-def test_worker_that_dies_is_replaced_and_errors_cross_without_values() -> None:
-    async def scenario() -> None:
-        workers = Workers()
-        account = Account(lambda: Share(cpu=1e9, calls=1))
-        with pytest.raises(PermitUnavailableError):
-            await workers.run(account, os._exit, 1)
-        with pytest.raises(PermitUnavailableError) as caught:
-            await workers.run(account, int, "secret")
-        assert "secret" not in str(caught.value)
-        with pytest.raises(InvalidToolCallError):
-            await workers.run(account, exec, "import replication.errors as e; raise e.InvalidToolCallError('no')")
-        await workers.close()
+@pytest.mark.parametrize("kind", ["plain", "upgrade", "pipelined", "garbage", "endless pipeline"])
+def test_disconnect_or_abuse_behind_a_waiting_call_cancels_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    async def scenario(bench: Bench) -> None:
+        call = bench.call("eve", "block")
+        header = {"upgrade": b"Connection: Upgrade\r\nUpgrade: websocket\r\n", "garbage": b"Connection: close\r\n"}
+        await bench.send(call.replace(b"Host:", header.get(kind, b"") + b"Host:"))
+        await until(lambda: bench.enforcer.blocked)
+        writer = bench.writers[0]
+        writer.write({"pipelined": call, "garbage": b"?", "endless pipeline": 1000 * call}.get(kind, b""))
+        if kind in ("plain", "upgrade", "pipelined"):
+            writer.close()
+        await until(lambda: not bench.enforcer.blocked)
+        assert len(bench.enforcer.calls) == 1
 
-    asyncio.run(scenario())
+    run(tmp_path, scenario)
+    assert not caplog.records
+
+
+def test_large_body_that_never_finishes_parsing_blocks_only_its_account(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[None] = []
+    finished = threading.Event()
+    monkeypatch.setitem(PARSERS, b"endless", lambda: started.append(None) or finished.wait(60))  # type: ignore[func-returns-value]
+    monkeypatch.setitem(PARSERS, b"thread", threading.get_ident)
+
+    async def scenario(bench: Bench) -> None:
+        def parse(agent: str, parser: bytes, padding: int = MAX_INLINE_BYTES) -> bytes:
+            return http_request("/parse", parser + b" " * padding, token=bench.tokens.create(agent))
+
+        for _ in range(3):  # A disconnect does not give the account another thread.
+            await bench.send(parse("eve", b"endless"))
+            await until(lambda: started and bench.account("eve").open_bytes)
+            bench.writers[-1].close()
+            await until(lambda: not bench.account("eve").open_requests)
+        assert await bench.ask(parse("bob", b"thread", padding=0)) == (200, threading.get_ident())
+        status, thread = await bench.ask(parse("bob", b"thread"))
+        assert (status, thread != threading.get_ident(), len(started)) == (200, True, 1)
+
+    try:
+        run(tmp_path, scenario)
+    finally:
+        finished.set()
 
 
 def test_stuck_or_crashing_handler_gets_unavailable_response(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -311,35 +333,3 @@ def test_stuck_or_crashing_handler_gets_unavailable_response(tmp_path: Path, cap
 
     run(tmp_path, scenario)
     assert ("KeyError" in caplog.text, "'secret'" in caplog.text) == (True, False)
-
-
-def test_metered_charges_every_step_including_a_failing_one() -> None:
-    async def work() -> None:
-        await asyncio.sleep(0)
-        started = time.thread_time()
-        while time.thread_time() < started + 0.01:
-            pass
-        raise KeyError
-
-    async def scenario() -> None:
-        with pytest.raises(KeyError):
-            await metered(work(), charges.append)
-
-    charges: list[float] = []
-    asyncio.run(scenario())
-    assert (len(charges), charges[1] >= 0.01) == (2, True)
-
-
-def test_share_widens_when_other_accounts_become_idle(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(accounts, "time", clock)
-    book = Accounts()
-    book.use("eve")
-    assert book.share_of("eve") == ALONE
-    book.use("bob")
-    book.use("eve")
-    book.use("eve")
-    assert (book.share_of("eve"), book.share_of("bob")) == (SHARED, SHARED)
-    clock.monotonic = lambda: accounts.ACTIVE_SECONDS
-    book.use("eve")
-    assert (book.share_of("eve"), book.share_of("bob")) == (ALONE, SHARED)

@@ -64,6 +64,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     assert sidecar.process.returncode == 0
     assert not (fleet.directory / "bob.sock").exists()
     assert "cannot handle a request" not in sidecar.log.read_text()
+    assert "Traceback" not in sidecar.log.read_text()
 
 
 def test_sidecar_without_agent_option_refuses_callers_and_names_next_step(host: Host) -> None:
@@ -124,8 +125,7 @@ def test_socket_for_any_agent_needs_a_name_and_is_narrowed_by_a_token(host: Host
 
 def test_socket_for_any_agent_gives_each_top_level_name_an_account() -> None:
     listener = ListenerSettings("unix:any.sock", "--agent", accepts_any_agent=True)
-    heads = [http_request("/v1/status", None, f"X-Agent-Id: {name}") for name in ("crew/1", "crew/2", "bob")]
-    callers = [authenticate(head, listener, None) for head in heads]
+    callers = [authenticate("/", [(b"x-agent-id", name)], listener, None) for name in (b"crew/1", b"crew/2", b"bob")]
     assert [(caller.account, caller.fixed_parts) for caller in callers] == [("crew", 1), ("crew", 1), ("bob", 1)]
 
 
@@ -183,13 +183,27 @@ def test_client_without_sidecar_fails_closed() -> None:
         http_request("/v1/permit", {**CALL, "encoded_arguments": "{}"}),
         http_request("/v1/permit", {**CALL, "conversation": "c" * 2000}),
         http_request("/v1/withdraw", CALL),
+        http_request("/v1/permit", CALL, "Content-Length: 1"),
+        http_request("/v1/permit", CALL, "Transfer-Encoding: gzip"),
+        http_request("/v1/permit", CALL, "Transfer-Encoding : chunked"),
+        http_request("/v1/permit", CALL, "Host: other"),
+        b"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nsecret\r\n",
     ],
-    ids=range(19),
+    ids=range(24),
 )
 def test_malformed_or_ambiguous_request_gets_400_without_values(host: Host, request_bytes: bytes) -> None:
     reply = exchange(host.alice, request_bytes)
     assert reply.outcome == (400, "invalid")
     assert "secret" not in reply.text
+
+
+@pytest.mark.parametrize("header", ["Transfer-Encoding: chunked", "Expect: 100-continue", "A: b"])
+def test_request_inside_the_body_of_a_refused_request_is_not_served(host: Host, header: str) -> None:
+    hidden = b"0\r\n\r\n" * header.startswith("Transfer") + http_request("/healthz")
+    with connect(host.shared) as connection:
+        connection.sendall(http_request("/v1/permit", hidden, header) + http_request("/", None, "Connection: close"))
+        statuses = [part[:3] for part in connection.makefile().read().split("HTTP/1.1 ")[1:]]
+    assert statuses == (["401", "404"] if header == "A: b" else ["401"])
 
 
 def test_server_supports_chunks_continue_and_pipelining(host: Host) -> None:

@@ -78,7 +78,7 @@ def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Proj
     assert status == 409, "the tool has no labels"
     token = lab.acp("sidecar", "token", "gateway", "--gateway").strip()
     as_other = {"agent": other.agent}
-    long_call = {"tool": "read", "arguments": {"text": "word " * 4000}, "messages": []}  # A worker process parses it.
+    long_call = {"tool": "read", "arguments": {"text": "word " * 4000}, "messages": []}  # A thread parses it.
     own, listed, _, *refused = send(
         project,
         ("POST", "/v1/permit", long_call, {}),
