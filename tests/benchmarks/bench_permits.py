@@ -33,9 +33,9 @@ from nacl.signing import SigningKey
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 
+from acp_harness.faults.hosts import add_host
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments
-from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.provision import configure
 from replication.api.channels import SERVER_KEEPALIVE, channel_options
 from replication.client import ClientConfig
@@ -117,8 +117,7 @@ def baseline_enforcer(cluster: Cluster, ports: dict[str, int]) -> Request:
 
 def real_enforcer(cluster: Cluster, name: str) -> PermitEnforcer:
     node_dir = cluster.directory / name
-    join_request = enrollment.request(node_dir, cluster.directory / "genesis.json", Role.ENFORCER, name)
-    enrollment.install(node_dir, enrollment.sign(cluster.directory, join_request, Role.ENFORCER, agents=["*"])[1])
+    add_host(cluster.directory, node_dir, Role.ENFORCER, name, agents=["*"])
     return PermitEnforcer(node_dir, Gate.from_directory(cluster.directory))
 
 

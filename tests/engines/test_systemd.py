@@ -29,7 +29,7 @@ from tests.engines.systemd_hosts import (
     voter_of,
     wait_until_healthy,
 )
-from tests.support.operator_guides import ENGINE_SECTIONS, OFFLINE_STEPS
+from tests.support.operator_guides import ENGINE_SECTIONS, WITHOUT_SYSTEMD
 
 from replication.admin.hosts.host_services import format_options
 
@@ -173,7 +173,7 @@ def probe(deployment: Deployment) -> Iterator[PermitProbe]:
 
 def test_deployment_as_written_takes_at_most_20_commands_and_copies_no_file(deployment: Deployment) -> None:
     assert deployment.commands <= MAX_COMMANDS
-    blocks = [block for block in deployment.guide("deploy.md").blocks if block.heading not in OFFLINE_STEPS]
+    blocks = [block for block in deployment.guide("deploy.md").blocks if block.heading != WITHOUT_SYSTEMD]
     blocks += [block for block in deployment.guide("membership.md").blocks if block.heading == REPLACE]
     code = "".join(block.code for block in blocks)
     assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", code)

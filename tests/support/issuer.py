@@ -168,6 +168,22 @@ class IssuedCluster:
 
 
 @contextmanager
+def issuer_of(cluster_dir: Path) -> Iterator[IssuedCluster]:
+    """Run an issuer for a cluster from `acp init`. A later call for the same cluster runs the same issuer."""
+    issuer = IssuedCluster(cluster_dir.with_name(f"{cluster_dir.name}-issuer"))
+    issuer.ca_dir = cluster_dir
+    try:
+        if issuer.issuer_dir.exists():
+            issuer.address = issuer.json("admin", "issuer", "list")["address"]
+        else:
+            issuer.create()
+        issuer.start_issuer()
+        yield issuer
+    finally:
+        issuer.close()
+
+
+@contextmanager
 def issued_cluster(
     root: Path, voters: int = 4, *, executors: Sequence[str] = (), options: Sequence[object] = (), starts: bool = True
 ) -> Iterator[IssuedCluster]:

@@ -23,7 +23,6 @@ ENGINE_SECTIONS: Final = {
         "6. Join the console",
         "7. Take the root CA offline",
         "Add an executor",
-        "Run the services under systemd",
     ),
     "membership.md": ("Add a voter", "Replace a voter"),
     "upgrade.md": ("Remove systemd hosts",),
@@ -37,15 +36,8 @@ REPEATED_SECTIONS: Final = {
 }
 """The sections that repeat the commands of a section that `tests/engines` runs, each as a page and a heading."""
 
-OFFLINE_STEPS: Final = (
-    "Create the CA",
-    "Generate the keys",
-    "Create the genesis file",
-    "Install the certificate bundles",
-    "Start the services",
-    "Test the cluster",
-)
-"""The headings of deploy.md that deploy a cluster with an offline CA. Both kinds of test run them."""
+WITHOUT_SYSTEMD: Final = "Deploy without systemd"
+"""The heading of deploy.md with which `tests.support.deployment` deploys its cluster."""
 
 
 def needs_engine(page: str, heading: str) -> bool:

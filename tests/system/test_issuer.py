@@ -30,7 +30,13 @@ from replication._util.codec import decode, encode
 from replication._util.http import Message, Receive, Send, serve_http
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import load_ca
-from replication.admin.enrollment.enrollment_files import EnrollmentError, JoinRequest, make_request, parse_request
+from replication.admin.enrollment.join_request import (
+    EnrollmentError,
+    Invitation,
+    JoinRequest,
+    make_request,
+    parse_request,
+)
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.api.renewal import Renewer
 from replication.cli.common.main import main
@@ -218,8 +224,14 @@ def test_token_for_another_role_is_refused_by_host_and_issuer(site: Site) -> Non
         with pytest.raises(errors.TokenMismatchError):
             site.join(token, "alice", **option)
 
-    for role, name in ((Role.ADMIN, "alice"), (Role.VIEWER, "bob")):
-        request, _ = make_request(site.directory.settings().charter.invitation, role, name)
+    own = site.directory.settings().charter.invitation
+    for invitation, role, name in (
+        (own, Role.ADMIN, "alice"),
+        (own, Role.VIEWER, "bob"),
+        (Invitation(own.name, "0" * 64, own.ca_certificate), Role.VIEWER, "alice"),
+        (Invitation(own.name, own.nonce, pki.create_ca("other")[0].decode()), Role.VIEWER, "alice"),
+    ):
+        request, _ = make_request(invitation, role, name)
         with pytest.raises(errors.TokenMismatchError):
             asyncio.run(IssuerConnection(site.address, site.directory.roots()).apply(token, request))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import re
 import shutil
 import signal
@@ -9,9 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, wait_for
+from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, issuer_of, wait_for
 
 from agent_consensus import PermitClient
+from replication.admin.enrollment.provision import provision_cluster
+from replication.cli.common.main import ExitCode
 from replication.crypto import pki
 from replication.issuer.tokens import parse_token
 from replication.node.setup.config import read_config
@@ -217,21 +220,13 @@ def test_join_after_all_founders_left_and_the_root_was_rotated_succeeds(tmp_path
 
 
 @pytest.mark.slow
-def test_join_adds_renewal_to_a_cluster_from_the_file_flow(tmp_path: Path) -> None:
-    cluster = IssuedCluster(tmp_path)
-    node = tmp_path / "node-1"
-    cluster.addresses["node-1"] = free_address()
-    try:
-        cluster.run("admin", "enroll", "invite", cluster.ca_dir)
-        invitation = ("--invitation", cluster.ca_dir / "invitation.json")
-        cluster.run(
-            "admin", "enroll", "key", node, *invitation, "--name=node-1", "--address", cluster.addresses["node-1"]
-        )
-        cluster.run("admin", "enroll", "genesis", "--ca-dir", cluster.ca_dir, node / "node-1.join.json")
-        cluster.run("admin", "enroll", "install", node, cluster.ca_dir / "bundles" / "node-1.bundle.json")
+def test_join_adds_renewal_to_a_node_from_acp_init(tmp_path: Path) -> None:
+    genesis = provision_cluster(tmp_path / "c", nodes=1)
+    with issuer_of(tmp_path / "c") as cluster:
+        node = (tmp_path / "c" / "node-1").rename(cluster.root / "node-1")
+        cluster.addresses["node-1"] = genesis.epoch.voters[0].address
         cluster.start_node("node-1")
-        cluster.create()
-        cluster.start_issuer()
+        assert cluster.run("admin", "certs", "renew", node, check=False).code == ExitCode.USAGE
         token = cluster.token("node", "node-1")
 
         stranger = cluster.run("join", token, "--dir", tmp_path / "other", *cluster.node_options("node-1"), check=False)
@@ -244,5 +239,24 @@ def test_join_adds_renewal_to_a_cluster_from_the_file_flow(tmp_path: Path) -> No
         assert (node / "tls" / "node.crt").read_bytes() != first
         assert "[ISSUER_STATE]" in cluster.run("admin", "issuer", "token", "admin", "admin", check=False).stderr
         cluster.wait_until_ready("node-1")
-    finally:
-        cluster.close()
+
+
+@pytest.mark.slow
+def test_cluster_without_its_root_key_admits_hosts_and_renews_certificates(tmp_path: Path) -> None:
+    with issued_cluster(tmp_path, voters=1, options=("--lifetime", "15s")) as cluster:
+        root_key = (cluster.ca_dir / "ca" / "ca.key").read_bytes()
+        cluster.stop("issuer")
+        shutil.rmtree(cluster.ca_dir)
+        assert not [file for file in tmp_path.rglob("*") if file.is_file() and root_key in file.read_bytes()]
+        cluster.start_issuer()
+
+        proposal_id = cluster.join("node", "node-2")["proposal_id"]
+        cluster.start_node("node-2")
+        cluster.approve(proposal_id, "node-1")
+        cluster.wait_until_ready("node-2")
+        viewer = cluster.client("viewer", "vera")
+        first_expiry = pki.expiry((viewer / "clients" / "viewer.crt").read_bytes())
+        wait_for(lambda: dt.datetime.now(dt.UTC) > first_expiry, "the expiry of every host's first certificate")
+
+        assert cluster.json("status", "--dir", viewer)["n"] == 2
+        require_permit(cluster, "crew-host")

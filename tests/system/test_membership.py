@@ -8,23 +8,27 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from threading import Thread
 from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support import acp_processes
+from tests.support.issuer import free_address, issuer_of
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
-from replication.admin.enrollment.addresses import pick_free_ports
-from replication.admin.enrollment.enroll import read_request
+from acp_harness.faults.hosts import add_host
 from replication.admin.enrollment.provision import configure
-from replication.api.messages import ClusterStatus, Decision
+from replication.api.messages import ClusterStatus, Decision, ProposalStatus
 from replication.cli.common.main import ExitCode
+from replication.cli.operations.admin_voters import propose_change
 from replication.client import AsyncClient, Client, ClientConfig, Endpoint
+from replication.crypto.roles import Role
 from replication.errors import RemoteError
 from replication.node.setup.config import read_config
+from replication.node.setup.directory import check_node_dir
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.epochs import Replace, Voter
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -43,29 +47,35 @@ class GrowingCluster:
         assert result.code == ExitCode.OK, result.err
         return result.json
 
-    def enroll(self, voter: str, subdirectory: str = "") -> Path:
-        """Create the node directory of a future voter, and return the path of its enrollment request."""
-        [port] = pick_free_ports(1)
-        self.endpoints[voter] = f"127.0.0.1:{port}"
+    def enroll(self, voter: str) -> Voter:
+        """Create the node directory of a future voter, which nobody has proposed."""
+        address = self.endpoints[voter] = free_address()
         directory = self.cluster.directory
-        node_dir = self.cluster.directory / (subdirectory or voter)
-        created = self.acp(
-            *("admin", "enroll", "key", str(node_dir), "--name", voter, "--address", self.endpoints[voter], "--json"),
-            *("--invitation", str(directory / "genesis.json")),
-        )
-        ca_options = ("--role", "node", "--ca-dir", str(directory), "--new-key", "--json")
-        signed = self.acp("admin", "enroll", "sign", created["request"], *ca_options)
-        assert signed["digest"] == created["digest"]
-        policy = str(directory.with_name("approve.toml"))
-        self.acp("admin", "enroll", "install", str(node_dir), signed["bundle"], "--policy", policy, "--json")
+        policy = PolicySettings(PolicyKind.FILE, str(directory.with_name("approve.toml")), vote_on_governance=True)
+        request = add_host(directory, directory / voter, Role.NODE, voter, address=address, policy=policy)
+        return Voter(voter, request.public_key, request.possession, address=address)
+
+    def join(self, voter: str, subdirectory: str = "") -> int:
+        """Run `acp join`, wait until the voters have approved the node, and return the number of the new epoch.
+
+        With `subdirectory`, the node replaces the voter of that name.
+        """
+        self.endpoints[voter] = free_address()
+        directory = self.cluster.directory
+        node_dir = directory / (subdirectory or voter)
+        with issuer_of(directory) as issuer:
+            token = issuer.token("node", voter, *(["--replace"] if subdirectory else []))
+            options = ("--address", self.endpoints[voter], "--policy", directory.with_name("approve.toml"))
+            joined = issuer.json("join", token, "--dir", node_dir, *options)
         configure(node_dir, policy=replace(read_config(node_dir / "config.toml").policy, vote_on_governance=True))
-        return Path(created["request"])
+        with self.cluster.client() as client:
+            until(lambda: client.get_proposal(joined["proposal_id"]).status is ProposalStatus.EXECUTED)
+            return client.epoch().number
 
     def add(self, voter: str) -> None:
-        """Enroll and start a node, have the voters approve it, and wait until the node has joined."""
-        request = self.enroll(voter)
+        """Let a node join, start it, and wait until it is a voter."""
+        epoch = self.join(voter)
         self.cluster.start_node(voter)
-        epoch = self.change("add", str(request))
         until(partial(self.follows, voter, epoch + 1), f"{voter} has joined")
 
     def change(self, *arguments: str) -> int:
@@ -262,13 +272,12 @@ def test_voter_weight_and_key_changes_take_effect_and_keep_certificates_valid(gr
     weights = {voter["id"]: voter["weight"] for voter in growing.acp("admin", "voters", "list", "--json")["voters"]}
     assert weights["node-2"] == 3
     before = growing.decide("agent-before", "node-2")
-    request = growing.enroll("node-4", "node-4-new")
     assert cluster.stop("node-4") == ExitCode.OK
+    assert growing.join("node-4", "node-4-new") == 2
     growing.cluster.start_node("node-4-new")
-    assert growing.change("replace", "node-4", str(request)) == 2
     until(lambda: growing.follows("node-4", 2), "the new key's node has joined")
     keys = {voter["id"]: voter["public_key"] for voter in growing.acp("admin", "voters", "list", "--json")["voters"]}
-    assert keys["node-4"] == b64encode(read_request(request).public_key).decode()
+    assert keys["node-4"] == b64encode(check_node_dir(cluster.node_dir("node-4-new")).signing_key.public_key).decode()
     cluster.kill("node-3")
     after = growing.decide("agent-after", "node-4")  # Only three nodes remain, so the new key must sign.
     cluster.start_node("node-3")
@@ -301,8 +310,7 @@ def test_removing_unknown_voter_fails_without_creating_proposal(growing: Growing
 @pytest.mark.slow
 def test_approved_voter_that_never_joins_does_not_raise_quorum(growing: GrowingCluster) -> None:
     """If the absent fifth voter counted, a decision would need four of five voters instead of three of four."""
-    request = growing.enroll("node-5")
-    assert growing.change("add", str(request)) == 1
+    assert growing.join("node-5") == 1
     growing.cluster.kill("node-4")
     growing.decide("agent-1", "node-1")
     assert "has not joined yet" in growing.cluster.acp("doctor").out
@@ -345,10 +353,10 @@ def test_long_running_client_keeps_working_after_all_voters_are_replaced(growing
     first = cluster.ids
     with Client.from_directory(cluster.directory) as client:
         for old, new in zip(first, ("node-5", "node-6", "node-7", "node-8"), strict=True):
-            request = growing.enroll(new)
+            voter = growing.enroll(new)
             growing.cluster.start_node(new)
-            some = next(voter for voter in growing.endpoints if voter != old)
-            growing.acp("admin", "voters", "replace", old, str(request), "--wait", "--node", some, "--json")
+            with Client(growing.config(*(node for node in growing.endpoints if node not in (old, new)))) as operator:
+                propose_change(operator, old, Replace(old, voter), None, wait=True)
             until(partial(growing.follows, new, int(new[-1]) - 4), f"{new} has joined")
             cluster.kill(old)
             del growing.endpoints[old]

@@ -26,12 +26,13 @@ from tests.support.permits import (
 )
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
 
+from acp_harness.faults.hosts import add_host
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
 from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication._util.codec import decode, encode
-from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.ca import renew_locally
 from replication.api import messages as api_messages
 from replication.api import methods
 from replication.cli.common.main import ExitCode
@@ -161,22 +162,8 @@ def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Clus
 
 def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Cluster, tmp_path: Path) -> None:
     node_dir = tmp_path / "host"
-    ca_dir = cluster.directory
-    enrollment_request = enrollment.request(node_dir, ca_dir / "genesis.json", Role.ENFORCER, "host-1")
-    sign_command = (
-        "admin",
-        "enroll",
-        "sign",
-        str(enrollment_request),
-        "--ca-dir",
-        str(ca_dir),
-        "--role",
-        "enforcer",
-        "--json",
-    )
-    assert "--agent" in cluster.acp(*sign_command).err
-    enrollment.install(node_dir, Path(cluster.acp(*sign_command, "--agent", "crew 7").json["bundle"]))
-    enrollment.renew_locally(ca_dir, node_dir)
+    add_host(cluster.directory, node_dir, Role.ENFORCER, "host-1", agents=["crew 7"])
+    renew_locally(cluster.directory, node_dir)
     with running_sidecar(node_dir, "--agent", "*", address=f"unix:{tmp_path / 'host.sock'}") as sidecar:
         host = PermitClient(sidecar.address)
         until(lambda: host.check("crew 7").allowed, "the sidecar has the status list")

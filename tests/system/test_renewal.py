@@ -14,8 +14,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
 from replication._util.files import read_private, write_file, write_private
-from replication.admin.enrollment.ca import renew_clients, rotate, trust
-from replication.admin.enrollment.enroll import install, renew, sign
+from replication.admin.enrollment.ca import renew_clients, renew_locally, rotate, trust
 from replication.admin.enrollment.pins import pin
 from replication.cli.common.main import ExitCode
 from replication.client import Client, ClientConfig
@@ -67,8 +66,7 @@ def test_tls_certificates_are_renewed_without_downtime(make_cluster: MakeCluster
     assert result.code == ExitCode.OK, result.err
     cluster.decide()
     for voter in cluster.ids[1:]:
-        _, bundle = sign(cluster.directory, renew(cluster.node_dir(voter)), Role.NODE)
-        reload(cluster, voter, RENEWED, lambda: install(cluster.node_dir(voter), bundle))  # noqa: B023
+        reload(cluster, voter, RENEWED, lambda: renew_locally(cluster.directory, cluster.node_dir(voter)))  # noqa: B023
         cluster.decide()
     until(lambda: cluster.log("node-1").count(RENEWED) == 2)
     while dt.datetime.now(dt.UTC) <= expiry + dt.timedelta(seconds=1):
@@ -108,7 +106,7 @@ def test_ca_rotation_has_no_downtime_and_rejects_certificates_from_old_ca(make_c
     until(lambda: len(connected.survey()) == 4, "the attacker has access before the rotation")
     file = rotate(directory)
     everywhere(lambda node_dir: trust(node_dir, file), "reloaded trusted CAs: 2")
-    everywhere(lambda node_dir: install(node_dir, sign(directory, renew(node_dir), Role.NODE)[1]), RENEWED)
+    everywhere(lambda node_dir: renew_locally(directory, node_dir), RENEWED)
     renew_clients(directory, 1)
     rotate(directory, finish=True)
     everywhere(lambda node_dir: trust(node_dir, file), "reloaded trusted CAs: 1")

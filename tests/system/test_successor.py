@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from tests.support.approvers import Phone
-from tests.support.issuer import free_address, issued_cluster
+from tests.support.issuer import issued_cluster
 from tests.support.real_cluster import provisioned_cluster, run_acp, running_cluster, until
 from tests.support.served_console import served_console
 
@@ -146,14 +146,3 @@ def test_issuer_shows_founders_the_digest_and_gives_a_later_voter_the_holds(lost
         cluster.wait_until_ready("node-2")
         with Client.from_directory(cluster.client("viewer", "reader")) as client:
             assert [hold.action for hold in client.holds("second", node="node-2")] == ["quarantine", "restrict"]
-
-
-def test_offline_enrollment_shows_each_founder_the_digest(lost: LostCluster, tmp_path: Path) -> None:
-    recovery = lost.recover(tmp_path / "recovery")
-    ca, node = tmp_path / "ca", tmp_path / "node-1"
-    acp("admin", "enroll", "invite", ca)
-    options = ("--invitation", ca / "invitation.json", "--name", "node-1", "--address", free_address())
-    request = acp("admin", "enroll", "key", node, *options)["request"]
-    acp("admin", "enroll", "genesis", request, "--ca-dir", ca, "--recovery", recovery["file"])
-    installed = run_acp("admin", "enroll", "install", str(node), str(ca / "bundles/node-1.bundle.json"))
-    assert recovery["digest"] in installed.err

@@ -28,13 +28,13 @@ from tests.support.permits import (
 )
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
+from acp_harness.faults.hosts import add_host
 from agent_consensus import PermitClient, results
 from agent_consensus._http import Reply, Request, Sidecar
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
 from replication._util.codec import decode
-from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.provision import configure
 from replication.api import methods
 from replication.client import ClientConfig
@@ -239,8 +239,7 @@ class RawStream:
 def raw_stream(cluster: Cluster, enforcer: str) -> Iterator[RawStream]:
     directory = cluster.directory / enforcer
     if not directory.exists():
-        join = enrollment.request(directory, cluster.directory / "genesis.json", Role.ENFORCER, enforcer)
-        enrollment.install(directory, enrollment.sign(cluster.directory, join, Role.ENFORCER, agents=["*"])[1])
+        add_host(cluster.directory, directory, Role.ENFORCER, enforcer, agents=["*"])
     config = ClientConfig.from_directory(directory, "enforcer")
     with cluster.channel((config.certificate, config.private_key)) as channel:
         stream = RawStream(cluster, channel, enforcer)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tests.support.issuer import IssuedCluster, Result, issued_cluster
 from tests.support.kubernetes_tokens import ACCOUNT, TokenSigner, token_signer
 
-from replication.admin.enrollment.enrollment_files import make_request
+from replication.admin.enrollment.join_request import make_request
 from replication.api.credentials import credential_paths
 from replication.cli.common.main import ExitCode
 from replication.crypto import pki

@@ -19,11 +19,11 @@ from msgspec import Meta
 
 from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.fault import Requirement
+from acp_harness.faults.hosts import add_host
 from acp_harness.faults.process_faults import ProcessFault
 from acp_harness.faults.settings import MAX_NODES
 from replication._util.codec import encode
 from replication._util.files import write_file
-from replication.admin.enrollment import enroll
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.roles import Role
@@ -76,11 +76,10 @@ class MembershipFault(ProcessFault):
         cluster = self.cluster
         node_dir = cluster.directory / name
         address = f"127.0.0.1:{pick_free_ports(1)[0]}"
-        file = enroll.request(node_dir, cluster.directory / "genesis.json", Role.NODE, name, address)
-        request, bundle = enroll.sign(cluster.directory, file, Role.NODE)
         first = cluster.nodes["node-1"].node_dir
         policy = read_config(first.config).policy
-        enroll.install(node_dir, bundle, replace(policy, file=policy.file and str(first.policy)))
+        policy = replace(policy, file=policy.file and str(first.policy))
+        request = add_host(cluster.directory, node_dir, Role.NODE, name, address=address, policy=policy)
         write_file(node_dir / EPOCHS_FILE, epochs.text)  # As `acp join` does, because the first voters may be gone.
         node = cluster.prepare_node(name)
         node.slowdown = cluster.slowdown

@@ -322,8 +322,7 @@ class CertificateExpiry(ProcessFault):
 
     def _install_certificate(self, node: NodeUnderTest, seconds: float) -> None:
         identity = Identity(self.cluster.genesis.cluster, Role.NODE, node.voter)
-        signing_key = self.cluster.epoch.key(node.voter) or b""
-        certificate, key = load_ca(self.cluster.directory).issue(identity, seconds / DAY, signing_key)
+        certificate, key = load_ca(self.cluster.directory).issue(identity, seconds / DAY)
         node.node_dir.tls_certificate.write_bytes(certificate)
         write_private(node.node_dir.tls_key, key)
 

@@ -20,14 +20,13 @@ from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import (
-    DELEGATED_FILE,
     fingerprints,
     is_ca_dir,
     load_ca,
     read_invitation,
     wrap_write_errors,
 )
-from replication.admin.enrollment.enrollment_files import Invitation
+from replication.admin.enrollment.join_request import Invitation
 from replication.crypto import pki
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError, NotFoundError
@@ -167,12 +166,10 @@ def delegate(
                 f"{ca_dir} is not a CA directory: it has no ca/ca.key. Check --ca-dir. To found a new cluster, run "
                 "acp admin issuer create with --voter NAME for each voter."
             )
-        enrollment.invite(ca_dir, cluster.name)
+        enrollment.create_root_ca(ca_dir, cluster.name)
     ca = load_ca(ca_dir)
     invitation, genesis = read_invitation(ca_dir)
     certificate, key = pki.create_intermediate(ca.certificates, ca.key, f"{invitation.name} issuer", days)
-    if genesis is None and not (ca_dir / DELEGATED_FILE).exists():
-        write_file(ca_dir / DELEGATED_FILE, b"")
     raw_genesis = b"" if genesis is None else genesis.raw
     earlier = tuple(ca.intermediates())
     if not is_repeat:
@@ -314,7 +311,7 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
         role = founders.get(token.name, record.role) if directory.genesis() is None else record.role
         if role is not token.role:
             raise IssuerError(f"The name {token.name} has the role {role.value}. Choose another name.")
-        # The cluster knows the key of an offline voter or executor, so its token cannot displace that key.
+        # The cluster knows the key of a voter or an executor from `acp init`, so a token cannot displace that key.
         is_held = record.request or record.workload or (record.is_offline and role not in SIGNING_ROLES)
         if is_held and not may_replace:
             raise IssuerError(

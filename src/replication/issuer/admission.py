@@ -18,8 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from replication._util.ratelimit import RateLimiter
-from replication.admin.enrollment.enroll import check_request
-from replication.admin.enrollment.enrollment_files import JoinRequest, parse_request
+from replication.admin.enrollment.join_request import JoinRequest, parse_request
 from replication.client import Endpoint
 from replication.crypto import pki
 from replication.crypto.renewal_messages import RenewalError, RenewalRequest, RenewalResponse, authenticate
@@ -143,7 +142,12 @@ class Issuer:
                 f"The token is for {token.role.value} {token.name}, but the request is for {request.role.value} "
                 f"{request.name}. The token was not used."
             )
-        check_request(request, token.role, self.settings.charter.invitation, "The join request")
+        invitation = self.settings.charter.invitation
+        ca_fingerprint = pki.fingerprint(invitation.ca_certificate.encode()).hex()
+        if (request.nonce, request.ca_fingerprint) != (invitation.nonce, ca_fingerprint):
+            raise TokenMismatchError(
+                f"The join request of {request.name} is for another cluster. The token was not used."
+            )
         return request
 
     async def _refresh_membership(self, genesis: Genesis, request: JoinRequest) -> None:

@@ -19,7 +19,7 @@ from agent_consensus.formats.escape import printable
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.http_client import REQUEST_HEADERS, fetch
-from replication.admin.enrollment.enrollment_files import EnrollmentError, Invitation
+from replication.admin.enrollment.join_request import EnrollmentError, Invitation
 from replication.api.renewal import issuer_headers
 from replication.crypto import pki
 from replication.crypto.renewal_messages import Refusal

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.join_request import EnrollmentError
 from replication.errors import OperatorError, UnavailableError
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from replication._util.files import write_file
 from replication.admin.enrollment.enroll import found
-from replication.admin.enrollment.enrollment_files import JoinRequest
+from replication.admin.enrollment.join_request import JoinRequest
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
 from replication.issuer.directory import IssuerDirectory

@@ -20,19 +20,18 @@ from typing import Final
 
 from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
-from replication._util.files import locked_directory, read_file, read_private, write_file, write_private
+from replication._util.files import locked_directory, read_file, write_file
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
-from replication.admin.enrollment.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
-from replication.admin.enrollment.enrollment_files import (
+from replication.admin.enrollment.ca import is_ca_dir, parse_file, read_enrollment_file, wrap_write_errors
+from replication.admin.enrollment.join_request import (
     EnrollmentError,
     Invitation,
     JoinRequest,
-    make_request,
     parse_request,
 )
 from replication.admin.enrollment.node_options import NodeOptions
-from replication.api.credentials import credential_paths, install_certificate, read_key_pair
+from replication.api.credentials import credential_paths, install_certificate
 from replication.api.renewal import read_issuer_file
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
@@ -207,7 +206,7 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
         is_identified = bool(token.cluster or options.cluster_id or known)
         is_trusted = is_identified or options.trusts_issuer or not _displaces(epochs.genesis, request)
         if is_trusted:
-            _install(options, token, response, epochs, is_enrolled=enrolled is not None)
+            _install(options, token, request, response, epochs, is_enrolled=enrolled is not None)
     if not is_trusted:
         await _await_confirmation(options, token, report)
         return ""
@@ -371,7 +370,6 @@ def _require_token_for(directory: Path, current: JoinResult, token: Token) -> No
 def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roots: bytes) -> bytes:
     """Generate the keys that a directory lacks, and return its join request."""
     directory = options.directory
-    paths = credential_paths(directory, token.role)
     with wrap_write_errors(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)  # The directory may have existed with a wider mode.
@@ -381,13 +379,8 @@ def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roo
         (directory / UNFINISHED_FILE).touch()
         if not read_enrollment_file(directory / UNFINISHED_FILE):
             write_file(directory / UNFINISHED_FILE, token.role.value.encode())
-        for file in (paths.signing_key, paths.tls_key, paths.ca_bundle):
-            file.parent.mkdir(mode=0o700, exist_ok=True)
-        if token.role in SIGNING_ROLES and not paths.signing_key.exists():
-            SigningKey.generate().save(paths.signing_key)
-        if not paths.tls_key.exists():
-            write_private(paths.tls_key, pki.create_csr(token.name)[1])
-        _update(paths.ca_bundle, roots)
+        enrollment.generate_keys(directory, token.role)
+        _update(credential_paths(directory, token.role).ca_bundle, roots)
         return _saved_request(directory, token, invitation, options.address or "")
 
 
@@ -398,10 +391,10 @@ def _saved_request(directory: Path, token: Token, invitation: Invitation, addres
         if other != file:
             other.unlink()
     if file.exists():
-        saved = enrollment.read_request(file)
+        saved = parse_file(file, parse_request)
         if (saved.address, saved.nonce) == (address, invitation.nonce):
             return read_enrollment_file(file)
-    raw = _make_request(directory, token.role, token.name, invitation, address)
+    raw = enrollment.request_for(directory, token.role, token.name, invitation, address)
     write_file(file, raw)
     return raw
 
@@ -409,29 +402,16 @@ def _saved_request(directory: Path, token: Token, invitation: Invitation, addres
 def _request_for_enrolled(options: JoinOptions, identity: Identity, invitation: Invitation) -> bytes:
     """Return a join request for the current keys of an enrolled directory."""
     address = options.address or _joined_address(options.directory, identity)
-    return _make_request(options.directory, identity.role, identity.name, invitation, address)
+    return enrollment.request_for(options.directory, identity.role, identity.name, invitation, address)
 
 
 def _joined_address(directory: Path, identity: Identity) -> str:
     """Return the address with which a node was enrolled, or an empty string for another role."""
     file = directory / f"{identity.name}.join.json"
     if file.exists():
-        return enrollment.read_request(file).address
+        return parse_file(file, parse_request).address
     founder = load_genesis(directory / "genesis.json").epoch.get(identity.name)
     return founder.address if founder is not None and identity.role is Role.NODE else ""
-
-
-def _make_request(directory: Path, role: Role, name: str, invitation: Invitation, address: str) -> bytes:
-    paths = credential_paths(directory, role)
-    signing_key = SigningKey.load(paths.signing_key) if role in SIGNING_ROLES else None
-    return make_request(invitation, role, name, address, signing_key, _tls_key(directory, role))[0]
-
-
-def _tls_key(directory: Path, role: Role) -> bytes:
-    paths = credential_paths(directory, role)
-    if paths.certificate.exists():
-        return read_key_pair(paths.certificate, paths.tls_key)[1]
-    return read_private(paths.tls_key)
 
 
 # ------------------------------------------------------------------------------------------ the issuer's response
@@ -464,7 +444,7 @@ def _verify_certificate(directory: Path, token: Token, genesis: Genesis, certifi
     roots = read_enrollment_file(credential_paths(directory, token.role).ca_bundle)
     try:
         identity = pki.check_certificate(certificate, roots, dt.datetime.now(dt.UTC))
-        pki.require_key_pair(certificate, _tls_key(directory, token.role))
+        pki.require_key_pair(certificate, enrollment.read_tls_key(directory, token.role))
     except CertificateError as error:
         raise _contradiction(token, f"its TLS certificate is unusable ({error})") from error
     if identity != Identity(genesis.cluster, token.role, token.name, token.agents):
@@ -497,7 +477,13 @@ def _contradiction(token: Token, problem: str) -> IssuerResponseError:
 
 
 def _install(
-    options: JoinOptions, token: Token, admission: Admission, epochs: EpochChain, *, is_enrolled: bool
+    options: JoinOptions,
+    token: Token,
+    request: JoinRequest,
+    admission: Admission,
+    epochs: EpochChain,
+    *,
+    is_enrolled: bool,
 ) -> None:
     directory = options.directory
     certificate = admission.certificate.encode()
@@ -508,8 +494,7 @@ def _install(
         install_certificate(credential_paths(directory, token.role), certificate)
         options.node.apply(directory)
     else:
-        write_file(directory / "genesis.json", epochs.genesis.raw)
-        enrollment.install_bundle(directory, epochs.genesis, certificate, options.node, "The issuer's response")
+        enrollment.install(directory, epochs.genesis, request, certificate, options.node)
     _set_listen(options)
     digests = dict.fromkeys([*_used_tokens(directory), token.digest])
     write_file(directory / USED_TOKENS_FILE, "".join(f"{digest}\n" for digest in digests).encode())

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final
 
 from replication._util.codec import digest_of, encode
-from replication.admin.enrollment.enrollment_files import JoinRequest
+from replication.admin.enrollment.join_request import JoinRequest
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint
 from replication.consensus.approval import GOVERNANCE

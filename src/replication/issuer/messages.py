@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import Final
 
 from replication._util.codec import TaggedStruct
-from replication.admin.enrollment.enrollment_files import JoinRequest
+from replication.admin.enrollment.join_request import JoinRequest
 from replication.api.messages import ProposalId
 from replication.crypto import pki
 from replication.crypto.roles import Role

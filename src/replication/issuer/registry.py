@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.codec import CanonicalStruct, Digest, Name, Number, decode, encode
-from replication.admin.enrollment.enrollment_files import JoinRequest
+from replication.admin.enrollment.join_request import JoinRequest
 from replication.crypto.roles import Role
 from replication.issuer.errors import IssuerError
 

@@ -18,7 +18,7 @@ import msgspec
 from replication._util.addresses import is_address
 from replication._util.codec import Name, Number, digest_of
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.enrollment_files import Invitation
+from replication.admin.enrollment.join_request import Invitation
 from replication.crypto.roles import Role
 from replication.issuer.errors import TokenMalformedError
 from replication.schema.genesis import Genesis

@@ -151,7 +151,7 @@ class Reason(StrEnum):
 
     Either the voter has been proven faulty, or it was last readmitted less than 60 seconds ago.
 
-    A node that rejoined recently retries automatically. Give a faulty voter a new key with `acp admin voters replace`.
+    A node that rejoined recently retries automatically. Give a faulty voter a new key with `acp join`.
     """
     UNKNOWN_DEVICE = "UNKNOWN_DEVICE"
     """The signing key does not belong to an enrolled device of the approver.

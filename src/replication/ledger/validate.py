@@ -664,7 +664,7 @@ def _check_rejoin(state: State, voter: str, record: Rejoin) -> CheckResult:
         return _defer(Reason.EPOCH_ENDED, "the current block already ends the epoch. Try again in the next epoch")
     # §17.7: a voter that is proven faulty must not keep ending epochs.
     if voter in state.faulty:
-        message = f"voter {voter} is proven faulty and cannot rejoin. Give it a new key with `acp admin voters replace`"
+        message = f"voter {voter} is proven faulty and cannot rejoin. Give it a new key with `acp join`"
         return _reject(Reason.REJOIN_REFUSED, message, "", state.faulty[voter])
     # §9: each rejoin invalidates all pending commands, so one voter could halt the cluster without a rate limit.
     last_ms = state.rejoined_ms.get(voter)

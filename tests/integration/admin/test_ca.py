@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from tests.support.certificates import issue
 
+from acp_harness.faults.hosts import add_host
 from replication._util.files import read_private
 from replication.admin.enrollment import ca
-from replication.admin.enrollment.ca import fingerprints, renew_clients, rotate, trust
-from replication.admin.enrollment.enroll import create_genesis, install, invite, read_request, renew, request, sign
-from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
+from replication.admin.enrollment.ca import fingerprints, renew_clients, renew_locally, rotate, trust
+from replication.admin.enrollment.enroll import create_root_ca
+from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.hosts.backups import back_up, restore
-from replication.api.credentials import credential_paths
 from replication.crypto.pki import issuing_ca
 from replication.crypto.roles import CertificateForeignError, Role
 from replication.errors import OperatorError
@@ -29,21 +29,11 @@ class EnrolledCluster:
         self.executor = directory / "executor"
         self.viewer = directory / "viewer"
         self.file = self.ca_dir / "ca" / "ca.crt"
-        invitation = invite(self.ca_dir, "test")
-        node = request(self.node, invitation, Role.NODE, "node-1", "10.0.0.1:7001")
-        create_genesis(self.ca_dir, [node], [request(self.executor, invitation, Role.EXECUTOR, "executor-1")])
-        for node_dir in (self.node, self.executor):
-            install(node_dir, self.bundle(node_dir, sign_it=False))
-        genesis = self.ca_dir / "genesis.json"
-        request(self.viewer, genesis, Role.VIEWER, "vera")
-        install(self.viewer, self.bundle(self.viewer))
+        provision_cluster(self.ca_dir, nodes=1, executors=["executor-1"])
+        (self.ca_dir / "node-1").rename(self.node)
+        (self.ca_dir / "executors" / "executor-1").rename(self.executor)
+        add_host(self.ca_dir, self.viewer, Role.VIEWER, "vera")
         self.node_dirs = (self.node, self.executor, self.viewer)
-
-    def bundle(self, node_dir: Path, *, sign_it: bool = True) -> Path:
-        (request_file,) = node_dir.glob("*.join.json")
-        if sign_it:
-            return sign(self.ca_dir, request_file, read_request(request_file).role, new_key=node_dir == self.viewer)[1]
-        return self.ca_dir / "bundles" / f"{request_file.name.removesuffix('.join.json')}.bundle.json"
 
     def trusted(self, node_dir: Path) -> int:
         (file,) = [*node_dir.glob("ca.crt"), *node_dir.glob("*/ca.crt")]
@@ -64,17 +54,15 @@ def test_ca_rotation_invalidates_certificates_from_the_old_ca(cluster: EnrolledC
     stolen = read_private(cluster.ca_dir / "ca" / "ca.key")
     assert rotate(cluster.ca_dir) == cluster.file
     assert read_private(cluster.ca_dir / "ca" / "ca.key") != stolen
-    assert not (cluster.ca_dir / "invitation.json").exists()
     assert [trust(node_dir, cluster.file) for node_dir in cluster.node_dirs] == [
         fingerprints(cluster.file.read_bytes())
     ] * 3
     assert fingerprints(cluster.file.read_bytes())[1:] == fingerprints(old)
     check_node_dir(cluster.node)
     for node_dir in cluster.node_dirs:
-        renew(node_dir)
-        assert install(node_dir, cluster.bundle(node_dir)).renewed
+        renew_locally(cluster.ca_dir, node_dir)
         assert issuing_ca(cluster.certificate(node_dir), cluster.file.read_bytes()) != old
-    assert renew_clients(cluster.ca_dir, 30) == ["admin"]
+    assert renew_clients(cluster.ca_dir, 30) == ["admin", "enforcer", "executor", "operator", "viewer"]
 
     rotate(cluster.ca_dir, finish=True)
     assert [len(trust(node_dir, cluster.file)) for node_dir in cluster.node_dirs] == [1, 1, 1]
@@ -100,9 +88,13 @@ def test_ca_rotation_refuses_to_invalidate_local_certificate(cluster: EnrolledCl
         with pytest.raises(OperatorError, match="Renew the certificate first"):
             trust(node_dir, cluster.file)
         assert cluster.trusted(node_dir) == before == 1
-        renew(node_dir)
-        with pytest.raises(OperatorError, match=r"acp admin certs trust .* ca\.crt"):
-            install(node_dir, cluster.bundle(node_dir))
+    check_node_dir(cluster.node)
+
+
+def test_renew_locally_for_a_host_that_lacks_the_new_ca_keeps_its_certificate(cluster: EnrolledCluster) -> None:
+    rotate(cluster.ca_dir)
+    with pytest.raises(OperatorError, match="acp admin certs trust"):
+        renew_locally(cluster.ca_dir, cluster.node)
     check_node_dir(cluster.node)
 
 
@@ -117,11 +109,12 @@ def test_ca_rotation_succeeds_when_retried_after_a_crash(
         patch.setattr(ca, crash, power_cut)
         with pytest.raises(KeyboardInterrupt):
             rotate(cluster.ca_dir)
-    assert cluster.bundle(cluster.node), "the previous CA still issues certificates"
+    trust(cluster.node, cluster.file)
+    before = renew_locally(cluster.ca_dir, cluster.node)  # The previous CA still issues certificates.
     rotate(cluster.ca_dir)
     trust(cluster.node, cluster.file)
-    renew(cluster.node)
-    assert install(cluster.node, cluster.bundle(cluster.node)).renewed
+    trusted = cluster.file.read_bytes()
+    assert issuing_ca(renew_locally(cluster.ca_dir, cluster.node), trusted) != issuing_ca(before, trusted)
 
 
 def test_ca_commands_change_no_files_on_invalid_input(cluster: EnrolledCluster, tmp_path: Path) -> None:
@@ -146,42 +139,10 @@ def test_ca_commands_change_no_files_on_invalid_input(cluster: EnrolledCluster, 
         rotate(cluster.ca_dir)
 
 
-def test_ca_rotation_and_client_certificate_renewal_require_a_genesis_file(tmp_path: Path) -> None:
-    invite(tmp_path / "ca-dir", "test")
-    for step in (rotate, lambda directory: renew_clients(directory, 1)):
-        with pytest.raises(OperatorError, match=r"genesis\.json"):
-            step(tmp_path / "ca-dir")
-
-
-def test_host_enrolled_after_rotation_must_trust_the_new_ca(cluster: EnrolledCluster, tmp_path: Path) -> None:
-    rotate(cluster.ca_dir)
-    renew_clients(cluster.ca_dir, 30)
-    rotate(cluster.ca_dir, finish=True)
-    late = tmp_path / "late"
-    request(late, cluster.ca_dir / "genesis.json", Role.NODE, "node-2", "10.0.0.2:7001")
-    bundle = cluster.bundle(late)
-    with pytest.raises(OperatorError, match="acp admin certs trust"):
-        install(late, bundle)
-    assert len(trust(late, cluster.file)) == 1
-    install(late, bundle)
-    assert check_node_dir(late).tls.authorities == cluster.file.read_bytes()
-
-
-def test_provisioned_cluster_directory_can_enroll_more_hosts(tmp_path: Path) -> None:
-    directory = tmp_path / "cluster"
-    provision_cluster(directory, nodes=1)
-    rotate(directory)
-    for name, role, address in (("node-2", Role.NODE, "127.0.0.1:7999"), ("pager", Role.EXECUTOR, "")):
-        node_dir = directory / name
-        request_file = request(node_dir, directory / "genesis.json", role, name, address)
-        trust(node_dir, directory / "ca" / "ca.crt")
-        install(node_dir, sign(directory, request_file, role)[1])
-        before = credential_paths(node_dir, role).tls_key.read_bytes()
-        assert install(node_dir, sign(directory, renew(node_dir), role)[1]).renewed
-        assert credential_paths(node_dir, role).tls_key.read_bytes() != before
-    assert check_node_dir(directory / "node-2").tls.authorities == (directory / "ca" / "ca.crt").read_bytes()
-    assert list_node_dirs(directory) == [directory / "node-1", directory / "node-2"], "acp up starts it too"
-    assert sorted(renew_clients(directory, 1)) == ["admin", "enforcer", "executor", "operator", "viewer"]
+def test_client_certificate_renewal_requires_a_genesis_file(tmp_path: Path) -> None:
+    create_root_ca(tmp_path, "test")
+    with pytest.raises(OperatorError, match=r"genesis\.json"):
+        renew_clients(tmp_path, 1)
 
 
 def test_backup_preserves_the_trusted_ca_bundle(cluster: EnrolledCluster, tmp_path: Path) -> None:

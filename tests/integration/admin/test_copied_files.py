@@ -10,13 +10,13 @@ import pytest
 from tests.support.certificates import issue
 from tests.support.recorder import Recorder
 
-from replication.admin.enrollment.enroll import create_genesis, install, invite, request, sign
-from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.ca import INVITATION_FILE, load_ca, read_invitation
+from replication.admin.enrollment.enroll import create_root_ca
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.main import ExitCode, main
 from replication.cli.decisions.propose import parse_evidence
 from replication.crypto.pki import create_ca
-from replication.crypto.roles import Role
+from replication.crypto.roles import Identity, Role
 from replication.node.setup.directory import NodeDirectory, add_revoked, read_revoked
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.verify.genesis_file import load_genesis
@@ -55,31 +55,16 @@ def test_verify_accepts_proofs_with_changed_line_endings(
 
 
 @each_way
-def test_enrollment_accepts_files_with_changed_line_endings(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
-    invitation = transferred(invite(tmp_path / "ca-dir", "test"), change)
-    request_file = transferred(
-        request(tmp_path / "node_dir", invitation, Role.NODE, "node-1", "127.0.0.1:7001"), change
-    )
-    create_genesis(tmp_path / "ca-dir", [request_file])
-    transferred(tmp_path / "ca-dir" / "genesis.json", change)
-    _, bundle = sign(tmp_path / "ca-dir", request_file, Role.NODE)
-    assert install(tmp_path / "node_dir", transferred(bundle, change)).is_voter
-
-
-@each_way
-def test_ca_reads_certificate_log_with_changed_line_endings(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
-    """If a new line were appended to an unterminated last line, its name could be issued a second time."""
-    ca_dir = tmp_path / "ca-dir"
-    invitation = invite(ca_dir, "test")
-    founder, *others = (
-        request(tmp_path / node_dir, invitation, Role.NODE, name, "127.0.0.1:7001")
-        for node_dir, name in (("a", "node-1"), ("b", "node-2"), ("c", "node-2"))
-    )
-    create_genesis(ca_dir, [founder])
-    transferred(ca_dir / "ca" / "issued.txt", change)
-    sign(ca_dir, others[0], Role.NODE)
-    with pytest.raises(EnrollmentError, match="node-2 is already in use"):
-        sign(ca_dir, others[1], Role.NODE)
+def test_ca_reads_its_files_with_changed_line_endings(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
+    """If a new line were appended to an unterminated last line, an issuer could give that name to another host."""
+    invitation = create_root_ca(tmp_path, "test")
+    ca = load_ca(tmp_path)
+    ca.issue(Identity("00" * 32, Role.ADMIN, "alice"))
+    for name in ("ca/issued.txt", INVITATION_FILE):
+        transferred(tmp_path / name, change)
+    ca.issue(Identity("00" * 32, Role.VIEWER, "vera"))
+    assert ca.holders() == {"alice": Role.ADMIN, "vera": Role.VIEWER}
+    assert read_invitation(tmp_path) == (invitation, None)
 
 
 @each_way

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from acp_harness.faults.hosts import add_host
 from replication._util.toml import ConfigError
 from replication.admin.enrollment import ca, pins
-from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api import local_socket
 from replication.client import ClientConfig, resolve
@@ -62,11 +62,10 @@ def test_parse_key_accepts_only_digests_and_certificates_that_can_vote(cluster: 
 @pytest.mark.parametrize("rotate_key", [False, True])
 def test_renewal_keeps_key_of_operator_unless_rotated(cluster: Path, tmp_path: Path, *, rotate_key: bool) -> None:
     alice = tmp_path / "alice"
-    request = enrollment.request(alice, cluster / "genesis.json", Role.OPERATOR, "alice")
-    enrollment.install(alice, enrollment.sign(cluster, request, Role.OPERATOR)[1])
+    add_host(cluster, alice, Role.OPERATOR, "alice")
     files = [alice / "clients/operator.crt", cluster / "clients/admin.crt", cluster / "clients/viewer.crt"]
     before = [key_digest(file.read_bytes()) for file in files]
-    enrollment.renew_locally(cluster, alice, rotate_key=rotate_key)
+    ca.renew_locally(cluster, alice, rotate_key=rotate_key)
     ca.renew_clients(cluster, 30, rotate_key=rotate_key)
     is_new = [key_digest(file.read_bytes()) != digest for file, digest in zip(files, before, strict=True)]
     assert is_new == [rotate_key, rotate_key, True]

@@ -14,7 +14,7 @@ from replication._util import files as private_files
 from replication._util.files import KeyFileError
 from replication._util.toml import ConfigError
 from replication.admin.enrollment import pins
-from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.join_request import EnrollmentError
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.admin.hosts.backup_schedule import BackupSeries

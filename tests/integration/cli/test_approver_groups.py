@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.join_request import EnrollmentError
 from replication.admin.enrollment.provision import parse_policy, provision_cluster
 from replication.consensus.approval import ApprovalRules
 from replication.schema.voting_rules import ClusterRules

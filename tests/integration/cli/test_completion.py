@@ -79,7 +79,7 @@ def test_completion_in_subprocess_suggests_commands_and_voters(
         ("acp pol", ["policy"]),
         ("acp audit ", ["log", "verify", "export", "stream", "report"]),
         ("acp admin voters re", ["remove", "replace", "reweight"]),
-        ("acp admin enroll sign request.json --role e", ["executor", "enforcer"]),
+        ("acp join --role e", ["executor", "enforcer"]),
         ("acp vote prop-0001 ", ["approve", "reject", "abstain"]),
         ("acp vote prop-0001 ap", ["approve"]),
         ("acp propose re", ["release", "restrict"]),

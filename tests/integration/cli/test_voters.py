@@ -109,44 +109,6 @@ def test_reweight_changes_the_weight_and_keeps_the_keys(acp: Run, cluster: FakeC
     assert main(["admin", "voters", "reweight", "node-9", "3"]) == ExitCode.USAGE
 
 
-def test_voters_add_builds_a_valid_change_from_a_join_request(
-    acp: Run, cluster: FakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Check enrollment of a node and an executor, with the cluster directory from `acp init` as the CA directory."""
-    directory = str(cluster.directory)
-    genesis = str(cluster.directory / "genesis.json")
-    for name, role, *more in (("node-5", "node", "--address", "127.0.0.1:7009"), ("pager", "executor")):
-        node_dir = tmp_path / name
-        join_request = json.loads(
-            acp(
-                "admin",
-                "enroll",
-                "key",
-                str(node_dir),
-                "--invitation",
-                genesis,
-                "--name",
-                name,
-                "--role",
-                role,
-                *more,
-                "--json",
-            )
-        )
-        signed = json.loads(
-            acp("admin", "enroll", "sign", join_request["request"], "--role", role, "--ca-dir", directory, "--json")
-        )
-        acp("admin", "enroll", "install", str(node_dir), signed["bundle"])
-        proposed = json.loads(acp("admin", "voters", "add", join_request["request"], "--json"))
-        after = apply_change(cluster.genesis.epoch, change_in(proposed), cluster.genesis.nonce)
-        assert [*(member.id for member in after.pending_voters), *(member.id for member in after.executors)] == [name]
-        assert main(["admin", "certs", "renew", str(node_dir), "--ca-dir", directory]) == ExitCode.OK
-        assert ("A running node loads it" in capsys.readouterr().err) == (role == "node")
-    assert main(["admin", "voters", "replace", "node-1", join_request["request"]]) == ExitCode.USAGE, (
-        "an executor cannot replace a voter"
-    )
-
-
 def test_dsse_envelope_verifies_with_independent_code(
     acp: Run, cluster: FakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

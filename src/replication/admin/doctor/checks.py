@@ -49,10 +49,7 @@ THIS_CLIENT: Final = "this client"
 
 HOUR_MS: Final = 3600 * 1000
 
-RENEWAL_ADVICE: Final = (
-    "Run acp admin certs renew on its host. Without an issuer, then run acp admin enroll sign on the CA host, and acp "
-    "admin enroll install on its host. No restart is needed."
-)
+RENEWAL_ADVICE: Final = "Run acp admin certs renew on its host. Without an issuer, add --ca-dir. No restart is needed."
 
 SUCCESSOR_ADVICE: Final = "create a successor cluster with acp admin recover, as operate/cluster-down.md describes."
 
@@ -546,7 +543,7 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
             ),
         )
     voters = observed.membership.voters
-    remedy = "give the voter a new key with acp admin voters replace."
+    remedy = "give the voter a new key: run acp join with a token from acp admin issuer token node NAME --replace."
     if sum(voter.faulty for voter in voters) > max_byzantine_faults(len(voters)):
         remedy = f"stop the cluster, which has more faulty voters than it tolerates, and {SUCCESSOR_ADVICE}"
     for voter in voters:

@@ -7,8 +7,8 @@ To rotate a compromised or expiring CA without downtime:
 
 1. `rotate` creates a new CA. The new CA issues all further certificates and is trusted alongside the old CA.
 2. `trust` installs the bundle with both CAs on every host.
-3. Every TLS certificate is reissued (`enrollment.renew`, `renew_clients`). With an issuer, the issuer first gets an
-   intermediate under the new CA, and hosts then renew through it (`renew_through_issuer`).
+3. Every TLS certificate is reissued. The issuer first gets an intermediate under the new CA, and hosts then renew
+   through it (`renew_through_issuer`). A cluster without an issuer uses `renew_locally` and `renew_clients`.
 4. `rotate` with `finish=True` removes the old CA, and `trust` installs the resulting bundle on every host.
 
 A host rejects a CA bundle that would invalidate its own certificate, but it cannot check the certificates of other
@@ -29,10 +29,11 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.codec import MalformedError, decode_pretty
 from replication._util.files import read_file, read_private, write_file, write_private
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.enrollment_files import EnrollmentError, Invitation, parse_invitation
-from replication.api.credentials import credential_paths
+from replication.admin.enrollment.join_request import EnrollmentError, Invitation
+from replication.api.credentials import credential_paths, finish_installation, install_certificate, read_key_pair
 from replication.api.methods import OPERATORS
 from replication.api.renewal import Renewer, is_joined
 from replication.crypto.pki import (
@@ -48,6 +49,7 @@ from replication.crypto.pki import (
     issuing_ca,
     key_digest,
     load_ca_bundle,
+    require_key_pair,
     sign_csr,
     validity_start,
 )
@@ -60,10 +62,10 @@ from replication.verify.genesis_file import load_genesis
 T = TypeVar("T")
 
 MAX_FILE_BYTES: Final = 16 * 1024 * 1024
-"""The maximum size of an enrollment file. The largest is a bundle, which contains a genesis file."""
+"""The maximum size of an enrollment file. The largest is a genesis file."""
 
-DELEGATED_FILE: Final = "ca/delegated"
-"""The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
+INVITATION_FILE: Final = "invitation.json"
+"""The file that identifies the cluster of a CA directory without a genesis file. An issuer builds that file later."""
 
 INTERMEDIATES_FILE: Final = "ca/intermediates.txt"
 """The log of the intermediate CAs that a root CA has signed.
@@ -99,7 +101,7 @@ def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | Non
 
 
 def is_ca_dir(directory: Path) -> bool:
-    """Return whether a directory contains a CA private key, as created by `acp init` or `acp admin enroll invite`."""
+    """Return whether a directory contains a CA private key, as created by `acp init` or with an issuer."""
     return (directory / "ca" / "ca.key").exists()
 
 
@@ -108,7 +110,7 @@ class CertificateAuthority:
     """A certificate authority that issues TLS certificates and logs them in ca/issued.txt.
 
     Each certificate is logged before it is returned, so that an operator can always revoke it. A log line has the
-    fingerprint, role, name, issue time, expiry time, and the holder's public signing key ("-" for clients).
+    fingerprint, role, name, issue time, expiry time, and the signing key in the holder's join request ("-" if none).
 
     Attributes:
         directory: The CA directory.
@@ -124,24 +126,9 @@ class CertificateAuthority:
     def _issued_log(self) -> Path:
         return self.directory / "ca" / "issued.txt"
 
-    def signing_key_of(self, name: str) -> bytes | None:
-        """Look up the Ed25519 public key of `name` in the log of issued TLS certificates.
-
-        The latest certificate for that name is used, regardless of its role.
-
-        Returns:
-            The key, empty bytes if the holder has no signing key, or None if no certificate has this name.
-
-        Raises:
-            EnrollmentError: The log of issued certificates cannot be read.
-        """
-        keys = [_signing_key(entry) for entry in self._issued() if entry["name"] == name]
-        return keys[-1] if keys else None
-
     def holders(self) -> dict[str, Role]:
         """Return the latest role of each name in the log of issued TLS certificates."""
-        issued = self._issued() if self._issued_log.exists() else ()
-        return {entry["name"]: Role(entry["role"]) for entry in issued if entry["role"] in set(Role)}
+        return {entry["name"]: Role(entry["role"]) for entry in self._issued() if entry["role"] in set(Role)}
 
     def _issued(self) -> Iterator[re.Match[str]]:
         """Yield each valid line in the log of issued TLS certificates, which grows with every renewal."""
@@ -153,6 +140,8 @@ class CertificateAuthority:
                         yield entry
                     elif line:
                         malformed += 1
+        except FileNotFoundError:
+            return
         except OSError as error:
             raise EnrollmentError(
                 f"{self._issued_log} cannot be read: {error.strerror}. Check the path and the owner."
@@ -181,9 +170,10 @@ class CertificateAuthority:
     def unexpired(self) -> list[tuple[str, str, bytes]]:
         """Return the fingerprint, name and public signing key of each logged TLS certificate that has not expired."""
         now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
-        issued = self._issued() if self._issued_log.exists() else ()
         return [
-            (entry["fingerprint"], entry["name"], _signing_key(entry)) for entry in issued if entry["expires"] >= now
+            (entry["fingerprint"], entry["name"], bytes.fromhex(entry["key"] or ""))
+            for entry in self._issued()
+            if entry["expires"] >= now
         ]
 
     def log_intermediate(self, certificate: bytes) -> None:
@@ -198,12 +188,10 @@ class CertificateAuthority:
         now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
         return [digest for digest, _, expires in (line.partition(" ") for line in lines) if expires >= now]
 
-    def issue(
-        self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"", tls_key: bytes | None = None
-    ) -> tuple[bytes, bytes]:
+    def issue(self, identity: Identity, days: float = LEAF_DAYS, tls_key: bytes | None = None) -> tuple[bytes, bytes]:
         """Issue a TLS certificate for `tls_key` or a new key, and return (certificate, private key) in PEM format."""
         request, key = create_csr(f"{identity.role.value} {identity.name}", tls_key)
-        return self.certify(request, identity, days, signing_key), key
+        return self.certify(request, identity, days), key
 
     def issue_clients(
         self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS, *, rotate_key: bool = False
@@ -217,10 +205,6 @@ class CertificateAuthority:
             certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
-
-
-def _signing_key(entry: re.Match[str]) -> bytes:
-    return bytes.fromhex(entry["key"] or "")
 
 
 def _append_line(file: Path, line: str) -> None:
@@ -240,10 +224,7 @@ def load_ca(directory: Path) -> CertificateAuthority:
         KeyFileError: The CA key is unreadable or has unsafe permissions.
     """
     if not is_ca_dir(directory):
-        raise EnrollmentError(
-            f"{directory} is not a CA directory: it has no ca/ca.key. To create a CA, run: acp admin enroll "
-            f"invite {shell_quote(directory)}"
-        )
+        raise EnrollmentError(f"{directory} is not a CA directory: it has no ca/ca.key. Check the path.")
     return CertificateAuthority(
         directory, read_enrollment_file(directory / "ca" / "ca.crt"), read_private(directory / "ca" / "ca.key")
     )
@@ -252,7 +233,15 @@ def load_ca(directory: Path) -> CertificateAuthority:
 def read_invitation(directory: Path) -> tuple[Invitation, Genesis | None]:
     """Return the invitation to the cluster of a CA directory, and the genesis file if the directory has one."""
     genesis_file = directory / "genesis.json"
-    return parse_file(genesis_file if genesis_file.exists() else directory / "invitation.json", parse_invitation)
+    if genesis_file.exists():
+        genesis = load_genesis(genesis_file)
+        return Invitation.to(genesis), genesis
+    try:
+        return decode_pretty(read_enrollment_file(directory / INVITATION_FILE), Invitation), None
+    except MalformedError as error:
+        raise EnrollmentError(
+            f"{directory / INVITATION_FILE} is damaged: {error}. Copy genesis.json from a node to {directory}."
+        ) from error
 
 
 def read_enrollment_file(file: Path) -> bytes:
@@ -289,12 +278,7 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
             client certificates in the directory.
     """
     current_ca = load_ca(directory)
-    invitation, genesis = read_invitation(directory)
-    if genesis is None and not (directory / DELEGATED_FILE).exists():
-        raise EnrollmentError(
-            f"{directory} has no genesis.json, so its hosts may still need the current CA to enroll. If the cluster "
-            "exists, copy genesis.json from one of its hosts to this directory."
-        )
+    invitation, _ = read_invitation(directory)
     file = directory / "ca" / "ca.crt"
     if finish:
         remaining = ca_for_key(current_ca.key, current_ca.certificates)
@@ -305,8 +289,6 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     with prefix_errors(file, EnrollmentError):
         trusted = check_ca_bundle(certificate + current_ca.certificates)
     with wrap_write_errors(directory):
-        if genesis is not None:  # Otherwise an issuer has founded the cluster, and only the invitation identifies it.
-            (directory / "invitation.json").unlink(missing_ok=True)  # It contains the old CA certificate.
         write_file(file, trusted)
         write_private(directory / "ca" / "ca.key", key)
     return file
@@ -350,11 +332,65 @@ def renew_through_issuer(directory: Path, authorities: bytes | None = None) -> b
     Raises:
         OperatorError: The directory does not have exactly one certificate, or the renewal failed.
     """
+    revoked = read_revoked(NodeDirectory(directory).revoked)
+    return Renewer(directory, _holder(directory), lambda: revoked).renew_now(authorities)
+
+
+def renew_locally(directory: Path, node_dir: Path, *, days: float = LEAF_DAYS, rotate_key: bool = False) -> bytes:
+    """Renew a TLS certificate with a CA directory on the same host, and return the new certificate.
+
+    `node_dir` may belong to another user than the CA. The new certificate therefore grants exactly what the current
+    certificate grants, and `node_dir` must have the current private key.
+
+    Raises:
+        OperatorError: This CA did not issue the current certificate, or `node_dir` does not trust the newest CA.
+    """
+    ca = load_ca(directory)
+    files = credential_paths(node_dir, _holder(node_dir).role)
+    current, current_key = read_key_pair(files.certificate, files.tls_key, EnrollmentError)
+    with prefix_errors(files.certificate, EnrollmentError):
+        require_key_pair(current, current_key)
+        issuing_ca(current, ca.certificates)
+    identity = identity_from_certificate(current)
+    finish_installation(files)
+    certificate, key = ca.issue(identity, days, tls_key=key_to_keep(node_dir, identity.role, rotate_key=rotate_key))
+    try:
+        issuing_ca(certificate, read_enrollment_file(files.ca_bundle))
+    except CertificateForeignError:
+        raise EnrollmentError(
+            f"{node_dir} does not trust the newest CA, so its certificate was not replaced. First run: acp admin certs "
+            f"trust {shell_quote(node_dir)} {shell_quote(directory / 'ca' / 'ca.crt')}"
+        ) from None
+    write_private(files.next_key, key)
+    install_certificate(files, certificate)
+    return certificate
+
+
+def renew_expiring(directory: Path, node_dirs: Sequence[Path], within_days: float = 30.0) -> list[Path]:
+    """Renew the TLS certificates of a local cluster that expire within `within_days`, and return their directories.
+
+    Certificates that were issued while the clock was ahead are renewed too.
+    """
+    cutoff = dt.datetime.now(dt.UTC) + dt.timedelta(days=within_days)
+    expiring = [
+        node_dir
+        for node_dir in (*node_dirs, directory)
+        if first_expiry(node_dir) < cutoff or is_postdated(directory, node_dir)
+    ]
+    for node_dir in expiring:
+        if node_dir == directory:
+            renew_clients(directory, LEAF_DAYS)
+        else:
+            renew_locally(directory, node_dir)
+    return expiring
+
+
+def _holder(directory: Path) -> Identity:
+    """Return the unverified identity in a directory's only TLS certificate."""
     files = _certificates(directory, _directory_role(directory))
     if len(files) != 1:
         raise EnrollmentError(f"{directory} must have exactly one TLS certificate, but has {len(files)}.")
-    revoked = read_revoked(NodeDirectory(directory).revoked)
-    return Renewer(directory, parse_file(files[0], identity_from_certificate), lambda: revoked).renew_now(authorities)
+    return parse_file(files[0], identity_from_certificate)
 
 
 def fingerprints(ca_bundle: bytes) -> list[str]:
@@ -403,13 +439,13 @@ def _directory_role(node_dir: Path) -> Role:
         if credential_paths(node_dir, role).ca_bundle.exists():
             return role
     raise EnrollmentError(
-        f"{node_dir} is not a node or client directory: it has no ca.crt. To create one, run: acp admin "
-        f"enroll key {shell_quote(node_dir)} …"
+        f"{node_dir} is not a node or client directory: it has no ca.crt. To create one, run: acp join TOKEN --dir "
+        f"{shell_quote(node_dir)}"
     )
 
 
 def _certificates(node_dir: Path, role: Role) -> list[Path]:
-    """Return the paths of a directory's own TLS certificates. The list is empty until a bundle is installed."""
+    """Return the paths of a directory's own TLS certificates. The list is empty until the host has joined."""
     file = credential_paths(node_dir, role).certificate
     return sorted(file.parent.glob("*.crt" if role is Role.ADMIN else file.name))
 

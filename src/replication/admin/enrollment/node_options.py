@@ -1,4 +1,4 @@
-"""The options with which `acp admin enroll install` and `acp join` configure a node.
+"""The options with which `acp join` configures a node.
 
 Each option either takes effect or is an error, for a new node and for an existing node.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from replication._util.files import require_protected
-from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.join_request import EnrollmentError
 from replication.node.setup.config import (
     MonitoringSettings,
     NodeConfig,

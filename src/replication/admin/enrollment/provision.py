@@ -1,13 +1,13 @@
 """Creation of a whole cluster in one directory, as `acp init` does it.
 
-Provisioning runs every step of `enrollment` for all hosts and produces this layout:
+Provisioning runs the steps of `enroll` for all hosts and produces this layout:
 
     DIR/genesis.json            the root of trust; its SHA-256 hash is the cluster ID
     DIR/ca/                     the CA, whose key must not be copied to the nodes
     DIR/clients/                a client TLS certificate for each role
     DIR/executors/NAME/         a directory for each executor
     DIR/node-K/                 a node directory for each node, numbered from 1
-    DIR/ID/                     a node directory for each voter added later (`acp admin enroll`)
+    DIR/ID/                     a node directory for each voter added later (`acp join --dir DIR/ID`)
 
 No node pins a key. The user who owns DIR votes through the local sockets in the node directories.
 """
@@ -22,18 +22,25 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from replication._util.files import write_file
+from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses, plan_metrics
+from replication.admin.enrollment.ca import INVITATION_FILE, load_ca
 from replication.admin.enrollment.enroll import (
     DEFAULT_RULES,
     MANUAL_POLICY,
-    create_genesis,
+    create_root_ca,
+    found,
+    generate_keys,
     install,
-    invite,
-    request,
+    request_for,
     require_empty,
 )
-from replication.crypto.roles import Role
+from replication.admin.enrollment.join_request import parse_request
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.api.credentials import credential_paths
+from replication.crypto.roles import Identity, Role
 from replication.errors import OperatorError
 from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
@@ -134,6 +141,13 @@ def provision_cluster(
     policy_by_voter = {**dict.fromkeys(voters, policy), **(policies or {})}
     if unknown := sorted(set(policy_by_voter) - set(voters)):
         raise ClusterPlanError(f"Cannot set a policy for unknown node {unknown[0]}. The nodes are {', '.join(voters)}.")
+    names = [*voters, *executors]
+    for executor in executors:  # The ID names a directory, so it is checked before anything is written.
+        if not is_voter_id(executor) or executor.startswith(".") or names.count(executor) > 1:
+            raise ClusterPlanError(
+                f"Invalid executor ID {executor!r:.100}. Use a name that no other voter or executor has, with 1 to 64 "
+                "characters from A-Z a-z 0-9 . _ -, and do not start it with a dot."
+            )
     require_empty(directory)
     existed = directory.exists()
     try:
@@ -165,24 +179,27 @@ def _enroll(
     rules: ClusterRules,
     predecessor: Predecessor | None,
 ) -> Genesis:
-    """Run all steps of enrollment for every host, then delete the invitation and the bundles."""
-    invitation = invite(directory, name)
-    bundles = directory / "bundles"
-    node_dirs = {id: directory / id for id in voters} | {id: directory / "executors" / id for id in executors}
-    requests = {
-        id: request(node_dir, invitation, Role.NODE if id in voters else Role.EXECUTOR, id, voters.get(id, ""))
-        for id, node_dir in node_dirs.items()
-    }
-    genesis = create_genesis(
-        directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES, predecessor
-    )
-    for id, node_dir in node_dirs.items():
-        policy = policies.get(id)
-        install(node_dir, bundles / f"{id}.bundle.json", policy)
+    """Create the CA, the genesis file, the directory of every founder, and the client certificates."""
+    invitation = create_root_ca(directory, name)
+    ca = load_ca(directory)
+    founders = [(directory / id, Role.NODE, id) for id in voters]
+    founders += [(directory / "executors" / id, Role.EXECUTOR, id) for id in executors]
+    requests = {}
+    for node_dir, role, id in founders:
+        generate_keys(node_dir, role)
+        requests[node_dir] = parse_request(request_for(node_dir, role, id, invitation, voters.get(id, "")))
+    genesis = found(invitation, list(requests.values()), rules, predecessor)
+    for node_dir, request in requests.items():
+        identity = Identity(genesis.cluster, request.role, request.name)
+        certificate = ca.certify(request.tls_request.encode(), identity, signing_key=request.public_key)
+        write_file(credential_paths(node_dir, request.role).ca_bundle, ca.certificates)
+        policy = policies.get(request.name)
+        install(node_dir, genesis, request, certificate, NodeOptions(policy))
         if policy is not None and policy.file is not None:
             record_source(node_dir, SourceFiles.read(Path(policy.file)))
-    shutil.rmtree(bundles)
-    invitation.unlink()
+    ca.issue_clients(genesis, CLIENT_ROLES)
+    write_file(directory / "genesis.json", genesis.raw)
+    (directory / INVITATION_FILE).unlink()
     return genesis
 
 

@@ -244,20 +244,20 @@ COMMANDS: Final[Commands] = {
         ),
         "admin voters": (
             "",
-            """List, add, remove and replace voters and executors.
+            """List, remove and modify voters and executors.
 
-            Each change is a governance proposal that a quorum of all voters must approve.
+            Each change is a governance proposal that a quorum of all voters must approve. To add a voter, use
+            `acp join`.
 
             Examples:
-                acp admin voters add node-5.join.json --wait
+                acp admin voters remove node-5 --wait
             """,
         ),
         "admin voters list": (".operations.admin_voters:list_voters", "List the current voters and executors."),
-        "admin voters add": (".operations.admin_voters:add", "Propose adding a voter or an executor."),
         "admin voters remove": (".operations.admin_voters:remove", "Propose removing a voter or an executor."),
         "admin voters replace": (
             ".operations.admin_voters:replace",
-            "Propose replacing a voter or changing its address.",
+            "Propose replacing the address of a voter that has moved.",
         ),
         "admin voters reweight": (
             ".operations.admin_voters:reweight",
@@ -352,37 +352,6 @@ COMMANDS: Final[Commands] = {
             ".operations.admin_issuer:rotate",
             "Replace the issuer's intermediate CA, and copy the current root CAs to the issuer.",
         ),
-        "admin enroll": (
-            "",
-            """Create or join a cluster with keys that never leave their hosts.
-
-            To create a cluster, run invite, key, genesis and install, in that order. To add a node or a client
-            later, run key, sign and install.
-
-            Examples:
-                acp admin enroll invite ca --name production
-            """,
-        ),
-        "admin enroll invite": (
-            ".operations.admin_enroll:invite",
-            "Create the certificate authority (CA) and the invitation for a new cluster.",
-        ),
-        "admin enroll key": (
-            ".operations.admin_enroll:key",
-            "Generate the keys and the join request of a node or a client.",
-        ),
-        "admin enroll genesis": (
-            ".operations.admin_enroll:genesis",
-            "Create the genesis file of a new cluster from join requests.",
-        ),
-        "admin enroll sign": (
-            ".operations.admin_enroll:sign",
-            "Issue a TLS certificate for a join or renewal request.",
-        ),
-        "admin enroll install": (
-            ".operations.admin_enroll:install",
-            "Verify and install a certificate bundle from the CA.",
-        ),
         "admin certs": (
             "",
             """Renew and revoke TLS certificates, and rotate the CA.
@@ -393,7 +362,7 @@ COMMANDS: Final[Commands] = {
                 acp admin certs renew cluster/node-1 --ca-dir cluster
             """,
         ),
-        "admin certs renew": (".operations.admin_certs:renew", "Renew a TLS certificate, or create a renewal request."),
+        "admin certs renew": (".operations.admin_certs:renew", "Renew a TLS certificate."),
         "admin certs rotate": (".operations.admin_certs:rotate", "Replace the cluster's certificate authority (CA)."),
         "admin certs trust": (
             ".operations.admin_certs:trust",

@@ -82,6 +82,7 @@ RequestIdOption = Annotated[
     str | None, "Idempotency key. A repeated request with the same key is applied only once.", "ID"
 ]
 RecoveryOption = Annotated[Path | None, "Recovery file from 'acp admin recover', to found a successor cluster."]
+RoleName = Literal["node", "viewer", "operator", "admin", "executor", "enforcer"]
 RulesOption = Annotated[
     Path | None, "TOML file with the voting rules: thresholds, voting windows and approval requirements."
 ]

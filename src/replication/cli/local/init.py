@@ -53,7 +53,7 @@ def init(
 
     The command creates a certificate authority (CA), the genesis file, a directory for each node, and client TLS
     certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
-    admin enroll`.
+    admin issuer create` and `acp join`.
 
     The default policy is manual. With --policy, each node gets a copy of the policy files and their Python checks.
 

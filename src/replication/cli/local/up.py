@@ -14,8 +14,7 @@ from replication._util.addresses import split_address
 from replication._util.listener import is_listening
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.ca import is_ca_dir
-from replication.admin.enrollment.enroll import renew_expiring
+from replication.admin.enrollment.ca import is_ca_dir, renew_expiring
 from replication.admin.enrollment.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
 from replication.admin.local.default_policy import ENFORCING_FILE, SHADOW_FILE, staged_default
 from replication.admin.local.dev_directory import CLUSTER_NAME, is_development

@@ -7,26 +7,24 @@ from typing import Annotated
 
 import typer
 
+from replication._util.shell import shell_quote
 from replication.admin.enrollment import ca
-from replication.admin.enrollment import enroll as enrollment
 from replication.api.renewal import is_joined
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult
-from replication.cli.operations.admin_enroll import DEFAULT_DAYS, NodeDirArgument, installation_result
-from replication.crypto.pki import expiry
+from replication.crypto.pki import LEAF_DAYS, expiry, key_digest
 from replication.crypto.revocation import KEY_PREFIX, NAME_PREFIX
 from replication.crypto.roles import SIGNING_ROLES
+from replication.errors import CallerError
 from replication.node.setup.directory import NodeDirectory, add_revoked
+
+NodeDirArgument = Annotated[Path, typer.Argument(metavar="NODE_DIR", help="Directory of the node or client.")]
 
 
 def renew(
     node_dir: NodeDirArgument,
     ca_dir: Annotated[
-        Path | None,
-        (
-            "Directory of the CA, if it is on this machine. The certificate is then requested, issued and "
-            "installed in one step."
-        ),
+        Path | None, "Directory of the CA, to sign the certificate on this machine without an issuer."
     ] = None,
     days: Annotated[
         float | None,
@@ -36,13 +34,12 @@ def renew(
         bool, "Replace the key of an operator or administrator too. Nodes that pin the old key must pin the new key."
     ] = False,
 ) -> CommandResult:
-    """Renew a TLS certificate, or create a renewal request.
+    """Renew a TLS certificate.
 
     A directory that joined through an issuer renews its certificate automatically. This command renews it now.
 
-    For any other directory, the command creates a request. Complete the renewal with `acp admin enroll sign` and
-    `acp admin enroll install`, or use --ca-dir to run all three steps at once. If NODE_DIR is the CA directory, the
-    command renews the client certificates in that directory immediately.
+    A directory from `acp init` has no issuer, so it needs --ca-dir. If NODE_DIR is the cluster directory itself, the
+    command renews the client certificates in that directory.
 
     An operator or administrator keeps its key, so that its pins stay valid. With an issuer, viewers and enforcers keep
     their keys too. Every other role gets a new key.
@@ -51,28 +48,26 @@ def renew(
         acp admin certs renew /var/lib/acp/node-1
         acp admin certs renew cluster/node-1 --ca-dir cluster --days 90
     """
-    if is_joined(node_dir) and ca_dir is None:
-        reject_options(f"{node_dir} renews through its issuer", days=days, rotate_key=rotate_key or None)
-        expires = expiry(ca.renew_through_issuer(node_dir))
-        return CommandResult(
-            {"node_dir": node_dir, "renewed": True, "expires": expires.isoformat()},
-            messages=f"Renewed the TLS certificate in {node_dir}. It is valid until {expires:%Y-%m-%d %H:%M:%S} UTC.",
-        )
-    if ca_dir is None and not ca.is_ca_dir(node_dir):
-        reject_options("acp admin enroll sign sets the validity period", days=days)
-    days = days or DEFAULT_DAYS
     if ca.is_ca_dir(node_dir):
-        names = ca.renew_clients(node_dir, days, rotate_key=rotate_key)
+        names = ca.renew_clients(node_dir, days or LEAF_DAYS, rotate_key=rotate_key)
         return CommandResult(
             {"node_dir": node_dir, "clients": names, "renewed": True}, messages=f"Renewed: {', '.join(names)}."
         )
     if ca_dir is not None:
-        return installation_result(
-            node_dir, enrollment.renew_locally(ca_dir, node_dir, days=days, rotate_key=rotate_key)
+        certificate = ca.renew_locally(ca_dir, node_dir, days=days or LEAF_DAYS, rotate_key=rotate_key)
+    elif is_joined(node_dir):
+        reject_options(f"{node_dir} renews through its issuer", days=days, rotate_key=rotate_key or None)
+        certificate = ca.renew_through_issuer(node_dir)
+    else:
+        raise CallerError(
+            f"{node_dir} has not joined through an issuer. Add --ca-dir with the directory that acp init created. If "
+            "that directory is on another host, create an issuer there with acp admin issuer create, and run: acp join "
+            f"TOKEN --dir {shell_quote(node_dir)}"
         )
-    file = enrollment.renew(node_dir, rotate_key=rotate_key)
+    expires = expiry(certificate)
     return CommandResult(
-        {"request": file}, messages=f"Copy {file} to the CA host, then run on that host: acp admin enroll sign"
+        {"node_dir": node_dir, "renewed": True, "expires": expires.isoformat(), "key_digest": key_digest(certificate)},
+        messages=f"Renewed the TLS certificate in {node_dir}. It is valid until {expires:%Y-%m-%d %H:%M:%S} UTC.",
     )
 
 

@@ -17,9 +17,15 @@ from replication.admin.enrollment.ca import fingerprints, is_ca_dir, wrap_write_
 from replication.admin.hosts.host_services import CA_DIR, require_installed
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common import installed_host
-from replication.cli.common.options import MAX_SECONDS, RecoveryOption, RulesOption, parse_agent_name, reject_options
+from replication.cli.common.options import (
+    MAX_SECONDS,
+    RecoveryOption,
+    RoleName,
+    RulesOption,
+    parse_agent_name,
+    reject_options,
+)
 from replication.cli.common.output import CommandResult, table
-from replication.cli.operations.admin_enroll import RoleName
 from replication.crypto import pki
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError

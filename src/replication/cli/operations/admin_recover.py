@@ -50,8 +50,7 @@ def recover(
     The command verifies all sources, and takes the holds, approvers and voting rules from the newest one. It needs no
     key or passphrase, creates no cluster, and is safe to repeat. The same sources always give the same recovery digest.
 
-    To found the successor, pass the recovery file to --recovery of `acp admin issuer create`, `acp admin enroll
-    genesis` or `acp init`.
+    To found the successor, pass the recovery file to --recovery of `acp admin issuer create` or `acp init`.
 
     Examples:
         acp admin recover backups/*.backup /var/lib/acp-gate --genesis genesis.json --output-dir recovery

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from replication._util.codec import encode
-from replication.admin.enrollment.enroll import read_request
 from replication.api.messages import ProposalStatus
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.common.output import CommandResult, table
@@ -24,13 +22,9 @@ from replication.cli.common.views import describe_update
 from replication.cli.decisions.propose import proposal_result, submit_proposal
 from replication.client import Client
 from replication.consensus.approval import GOVERNANCE
-from replication.crypto.roles import Role
 from replication.errors import CallerError
 from replication.schema.epochs import (
-    Add,
-    AddExecutor,
     Approvable,
-    ExecutorIdentity,
     Remove,
     Replace,
     Voter,
@@ -68,32 +62,6 @@ def list_voters(client: Client) -> CommandResult:
     return CommandResult(membership, table("", ("name", "address", ">weight", "state"), rows))
 
 
-def add(
-    client: Client,
-    request: Annotated[
-        Path,
-        typer.Argument(metavar="REQUEST", help="Join request (NAME.join.json) created by 'acp admin enroll key'."),
-    ],
-    weight: Annotated[int, typer.Option(help="Voting weight of the new voter.", min=1)] = 1,
-    window: WindowOption = None,
-    wait: WaitOption = False,
-) -> CommandResult:
-    """Propose adding a voter or an executor.
-
-    After approval, a new voter joins automatically when its node has caught up. Once a cluster has an executor, it
-    accepts only receipts that an executor signed.
-
-    Examples:
-        acp admin voters add node-5.join.json --wait
-    """
-    voter, role = _read_join_request(request, Role.NODE, Role.EXECUTOR)
-    if role is Role.EXECUTOR:
-        executor = ExecutorIdentity(voter.id, voter.public_key, voter.possession)
-        return propose_change(client, voter.id, AddExecutor(executor), window, wait)
-    next_step = f"{voter.id} joins after its node starts and catches up."
-    return propose_change(client, voter.id, Add(dataclasses.replace(voter, weight=weight)), window, wait, next_step)
-
-
 def remove(
     client: Client, voter_id: VoterArgument, window: WindowOption = None, wait: WaitOption = False
 ) -> CommandResult:
@@ -110,30 +78,18 @@ def remove(
 def replace(
     client: Client,
     voter_id: VoterArgument,
-    request: Annotated[
-        Path | None, typer.Argument(metavar="REQUEST", help="Join request of the replacement node.")
-    ] = None,
-    address: Annotated[str, "New address of a voter that has moved.", "HOST:PORT"] = "",
+    address: Annotated[str, "New address of the voter.", "HOST:PORT"],
     window: WindowOption = None,
     wait: WaitOption = False,
 ) -> CommandResult:
-    """Propose replacing a voter or changing its address.
+    """Propose replacing the address of a voter that has moved.
 
-    Specify either the join request of a replacement node or --address. The voting weight stays the same.
+    To replace a voter's key, run `acp join` with a token from `acp admin issuer token node NAME --replace`.
 
     Examples:
-        acp admin voters replace node-4 node-5.join.json
         acp admin voters replace node-4 --address 10.0.0.14:7001
     """
-    if (request is None) == (not address):
-        raise CallerError("Specify either the join request of a replacement node or --address, but not both.")
-    replacement = None if request is None else _read_join_request(request, Role.NODE)[0]
-    current = _get_voter(client, voter_id)
-    voter = (
-        dataclasses.replace(current, address=address)
-        if replacement is None
-        else dataclasses.replace(replacement, weight=current.weight)
-    )
+    voter = dataclasses.replace(_get_voter(client, voter_id), address=address)
     return propose_change(client, voter_id, Replace(voter_id, voter), window, wait)
 
 
@@ -159,11 +115,8 @@ def propose_change(
     change: Approvable | EnrollApprover | RemoveApprover,
     window: float | None,
     wait: bool,
-    next_step: str = "",
 ) -> CommandResult:
     """Propose a governance change, which the cluster applies after approval.
-
-    `next_step` is appended to the success message.
 
     Raises:
         CallerError: The proposal was decided, but the change was not approved or could not be applied.
@@ -185,7 +138,7 @@ def propose_change(
             "admin voters list' to see the current membership."
         )
     epoch = client.status().epoch  # Unlike other reads, this one also works at a node that the change has removed.
-    message = f"Applied the change in {proposal.id}. The current epoch is {epoch}. {next_step}".strip()
+    message = f"Applied the change in {proposal.id}. The current epoch is {epoch}."
     return CommandResult({"proposal_id": proposal.id, "epoch": epoch}, messages=message)
 
 
@@ -195,19 +148,3 @@ def _get_voter(client: Client, voter_id: str) -> Voter:
     if voter is None:
         raise CallerError(f"{voter_id!r:.80} is not a voter. Specify one of: {', '.join(epoch.ids)}.")
     return voter
-
-
-def _read_join_request(file: Path, *roles: Role) -> tuple[Voter, Role]:
-    """Return the voter and the role in a join request.
-
-    Raises:
-        CallerError: The requested role is not one of `roles`.
-        OperatorError: The file is not a valid join request.
-    """
-    request = read_request(file)
-    if request.role not in roles:
-        raise CallerError(
-            f"{file} is a join request for {request.name} with the role {request.role.value}, but this command "
-            f"requires the role {' or '.join(roles)}."
-        )
-    return Voter(request.name, request.public_key, request.possession, address=request.address), request.role

@@ -9,18 +9,14 @@ from typing import Annotated, Literal
 import typer
 
 from replication._util.shell import shell_quote
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.enrollment.pins import parse_pins
+from replication.admin.enrollment.provision import parse_policy
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
-from replication.cli.common.options import ApproversOption, PolicyOption, reject_options
+from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
-from replication.cli.operations.admin_enroll import (
-    NodeMetricsOption,
-    PinOption,
-    RoleName,
-    SettingsOption,
-    parse_node_options,
-)
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError
 from replication.issuer import joining
@@ -71,11 +67,26 @@ def join(
     listen: Annotated[
         str | None, "Address on which the node listens. Default: all interfaces, at the port of --address.", "HOST:PORT"
     ] = None,
-    settings: SettingsOption = None,
+    settings: Annotated[
+        Path | None, "Settings file with the node's policy and other tables. The node reads it at every start."
+    ] = None,
     policy: PolicyOption = "",
     approvers: ApproversOption = "",
-    metrics: NodeMetricsOption = None,
-    pin: PinOption = None,
+    metrics: Annotated[
+        str | None,
+        "Address for the node's metrics and health checks, served over plain HTTP without authentication.",
+        "HOST:PORT",
+    ] = None,
+    pin: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=KEY",
+            help=(
+                "Client key that may cast this node's vote, as for 'acp node pin'. Can be repeated, and replaces all "
+                "pins. By default, a new node accepts votes only on its local socket."
+            ),
+        ),
+    ] = None,
     wait: Annotated[
         bool, "Keep trying while the issuer is unreachable, or the token is missing or needs a readmission."
     ] = False,
@@ -93,7 +104,7 @@ def join(
     service's user, keeps a node's settings in /etc/acp/NAME, and starts the service.
 
     The command is safe to repeat. On a directory that has already joined, it only applies the options. A directory from
-    `acp admin enroll` keeps its keys, and starts to renew its certificate through the issuer.
+    `acp init` keeps its keys, and starts to renew its certificate through the issuer.
 
     Examples:
         acp join --address node-1.example.com:7001 --policy policy.toml
@@ -109,6 +120,7 @@ def join(
             f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits of cluster_id in the output of acp "
             "status --json on a voter's host."
         )
+    node_policy = parse_policy(policy or "manual", approvers) if policy or approvers else None
     options = JoinOptions(
         directory=directory or Path(),
         token=token,
@@ -119,7 +131,7 @@ def join(
         trusts_issuer=trust_issuer,
         address=address,
         listen=listen,
-        node=parse_node_options(settings, policy, approvers, metrics, pin),
+        node=NodeOptions(node_policy, metrics, parse_pins(pin) if pin else None, settings),
         waits=wait,
         rejoins=rejoin,
     )

@@ -47,7 +47,7 @@ def run(node_dir: NodeDirOption) -> None:
     if not node_dir.is_dir():
         raise OperatorError(
             f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
-            "admin enroll', such as cluster/node-1."
+            "join', such as cluster/node-1."
         )
     with exiting_on_sigterm():  # The node's event loop installs its own handler.
         from replication.node.server import run as serve  # imported here to keep health checks fast
@@ -268,7 +268,7 @@ def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None)
             *([token_hint] if token_file in files else []),
             (
                 "Review the policy, its approvers and the addresses, which date from the backup. Then pass this "
-                f"option to acp join or to acp admin enroll install: --settings {shell_quote(settings_file)}"
+                f"option to acp join: --settings {shell_quote(settings_file)}"
             ),
             "Then copy the revoked certificates (tls/revoked) from another voter to the new node directory.",
             *_pin_commands(unpinned, "DIR"),

@@ -64,7 +64,7 @@ from replication.verify.genesis_file import load_genesis
 class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
     """The node directory is missing, incomplete or unreadable, or its voter ID or key does not match the genesis file.
 
-    Check the path, and restore or correct the file that the message names. `acp init` and `acp admin enroll` create
+    Check the path, and restore or correct the file that the message names. `acp init` and `acp join` create
     node directories.
     """
 
@@ -256,7 +256,7 @@ def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis
         raise NodeDirectoryError(
             f"{node_dir.config}: id {config.id} is not a voter in {node_dir.genesis}, which lists "
             f"{', '.join(genesis.epoch.ids)}. Correct the ID, or install the genesis file of the right "
-            "cluster. To add a new voter, use `acp admin enroll`."
+            "cluster. To add a new voter, use `acp join`."
         )
     if signing_key.public_key != voter.public_key:
         raise NodeDirectoryError(

@@ -1,21 +1,14 @@
-"""The public JSON files that hosts exchange with the certificate authority (CA) during enrollment.
+"""The invitation and the join request, with which a host asks a certificate authority (CA) for a TLS certificate.
 
-* The **invitation** goes from the CA to every host. It has the cluster name, the CA certificate and the nonce of the
-  future genesis file. The genesis file of an existing cluster also serves as an invitation.
-* The **join request** goes from a host to the CA. It has the requested name and role, the fingerprint of the inviting
-  CA, and a certificate signing request for the host's TLS key. Nodes and executors add their Ed25519 public key with a
-  proof of possession, and nodes add their address. Both sign the whole request, so an attacker cannot substitute a TLS
-  key in transit. A join request also renews a certificate, and describes a new voter to `acp admin voters add`.
-* The **bundle** goes from the CA back to the host. It has the genesis file and the TLS certificate.
+* The **invitation** identifies a cluster, even before its genesis file exists.
+* The **join request** has the requested name and role, and a certificate signing request for the host's TLS key. Nodes
+  and executors add their Ed25519 public key with a proof of possession, and nodes add their address. Both sign the
+  whole request, so that nobody can combine their signing key with another TLS key.
 
-The parsers are strict and verify the signatures of a join request, but they cannot establish who sent a file. The
-operator must get the file directly from the host, or compare its digest over another channel.
+A valid signature does not establish who sent a request. The issuer knows that from the join token.
 """
 
 from __future__ import annotations
-
-from functools import cached_property
-from typing import TypeVar
 
 import msgspec
 
@@ -25,35 +18,28 @@ from replication._util.codec import (
     MalformedError,
     TaggedStruct,
     decode_pretty,
-    digest_of,
     encode_pretty,
     signing_input,
 )
 from replication._util.names import is_voter_id
 from replication.crypto.keys import SigningKey, verify
-from replication.crypto.pki import check_ca, create_csr, csr_public_key, fingerprint
+from replication.crypto.pki import create_csr, csr_public_key, fingerprint
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import OperatorError
 from replication.schema.epochs import Voter, admit, prove_possession
-from replication.schema.genesis import Genesis, GenesisDocument, parse_genesis
-
-T = TypeVar("T")
+from replication.schema.genesis import Genesis
 
 
 class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):
     """An enrollment or TLS certificate operation was rejected.
 
-    An invitation, join request or bundle may be invalid, modified in transit, or meant for another cluster or host. The
-    error also occurs if a directory is not in the expected state. Follow the advice in the message, and copy the file
-    from its source again if it is damaged.
+    A join request or a certificate is invalid or meant for another cluster, or a directory is not in the expected
+    state. Follow the advice in the message.
     """
 
 
 class Invitation(TaggedStruct, frozen=True, tag="invitation"):
     """The data that a host needs to create a join request.
-
-    Invitations are unsigned. A join request therefore includes the fingerprint of the inviting CA, and the real CA
-    rejects any other fingerprint. This detects an invitation that was replaced in transit.
 
     Attributes:
         name: The name of the cluster.
@@ -97,42 +83,10 @@ class JoinRequest(TaggedStruct, frozen=True, tag="joinrequest"):
     possession: bytes = b""
     signature: bytes = b""
 
-    @cached_property
-    def digest(self) -> str:
-        """The hex SHA-256 digest of the request, which operators compare over another channel."""
-        return digest_of(self)
-
     @property
     def signed(self) -> bytes:
         """The bytes that `signature` covers: all other fields of the request."""
         return signing_input("joinrequest", msgspec.structs.replace(self, signature=b""))
-
-
-class Bundle(TaggedStruct, frozen=True, tag="bundle"):
-    """The CA's response to a join request: the text of the genesis file and a TLS certificate in PEM format."""
-
-    genesis: str
-    certificate: str
-
-
-def parse_invitation(raw: bytes) -> tuple[Invitation, Genesis | None]:
-    """Parse an invitation, or a genesis file that is used as an invitation.
-
-    Returns:
-        The invitation, and the genesis file if `raw` is one.
-
-    Raises:
-        EnrollmentError: The file is malformed.
-        CertificateError: The CA certificate is invalid.
-        GenesisError: The genesis file is invalid.
-    """
-    # mypy rejects a union as type[T].
-    parsed = _read(raw, GenesisDocument | Invitation, "invitation")  # type: ignore[arg-type]
-    if isinstance(parsed, GenesisDocument):
-        genesis = parse_genesis(raw)
-        return Invitation.to(genesis), genesis
-    check_ca(parsed.ca_certificate.encode())
-    return parsed, None
 
 
 def make_request(
@@ -174,7 +128,10 @@ def parse_request(raw: bytes) -> JoinRequest:
         KeyRefusedError: The Ed25519 public key is invalid.
         EpochError: The proof of possession is invalid.
     """
-    parsed = _read(raw, JoinRequest, "request")
+    try:
+        parsed = decode_pretty(raw, JoinRequest)
+    except MalformedError as error:
+        raise EnrollmentError(f"The join request is malformed: {error}.") from error
     if not is_voter_id(parsed.name):
         raise EnrollmentError(f"Invalid name {parsed.name!r:.100}. Use 1 to 64 characters from A-Z a-z 0-9 . _ -")
     if (parsed.role is Role.NODE) != bool(parsed.address) or (parsed.address and not is_address(parsed.address)):
@@ -196,23 +153,3 @@ def parse_request(raw: bytes) -> JoinRequest:
                 "was signed. Create and send the request again."
             )
     return parsed
-
-
-def parse_bundle(raw: bytes) -> tuple[Genesis, bytes]:
-    """Parse a bundle and return its genesis file and its TLS certificate, which is not yet verified.
-
-    Raises:
-        EnrollmentError: The bundle is malformed.
-        GenesisError: The genesis file is invalid.
-    """
-    parsed = _read(raw, Bundle, "bundle")
-    return parse_genesis(parsed.genesis.encode()), parsed.certificate.encode()
-
-
-def _read(raw: bytes, kind: type[T], description: str) -> T:
-    try:
-        return decode_pretty(raw, kind)
-    except MalformedError as error:
-        raise EnrollmentError(
-            f"The {description} is malformed: {error}. Copy the file from its source again."
-        ) from error
