@@ -25,7 +25,6 @@ from typing import TypeVar
 
 from tests.support.checkpoints import ARCHIVING_RULES, archives_in
 from tests.support.fleet_load import (
-    CONVERSATION_CALLS,
     TIGHT_LIMIT,
     Load,
     RunningFleet,
@@ -194,7 +193,7 @@ class SoakRun:
         }
 
     async def run(self, samples_file: Path) -> None:
-        self.load.age(CONVERSATION_CALLS)
+        self.load.age()
         async with asyncio.timeout(self.seconds + OVERTIME_SECONDS), asyncio.TaskGroup() as group:
             group.create_task(self._follow_plans())
             group.create_task(self._inject_faults())
@@ -304,7 +303,7 @@ async def warm_up(fleet: RunningFleet, seconds: float) -> None:
     speedup = 3
     hosts = SHARES * [survivor] + (speedup * (SHARES + 1) - SHARES) * [victim]
     load = Load(hosts, CONVERSATIONS, lambda _, number: f"warm-up-{number}")
-    load.age(CONVERSATION_CALLS)
+    load.age()
     calls_per_second = speedup * CALLS_PER_SECOND
     calls = round(calls_per_second * seconds)
     print(f"Warming up with {calls} calls, which take at least {seconds / 60:g} minutes.", flush=True)

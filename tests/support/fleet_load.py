@@ -1,4 +1,4 @@
-"""A fleet of agents on real node and sidecar processes, for the fleet benchmark and the soak test.
+"""A fleet of agents on real node and sidecar processes, for the sizing table and the soak test.
 
 Each agent works through support tickets. Every call adds a tool result of `RESULT_BYTES` to the agent's conversation,
 and a new conversation replaces a finished one. The calls are recorded in the form that the harness's checks read.
@@ -44,7 +44,6 @@ from replication.client import AsyncClient
 from replication.crypto.roles import Role
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.grants import Grant
-from replication.schema.transcript_cache import TranscriptCache
 from replication.schema.voting_rules import ClusterRules
 
 RESULT_BYTES = 2000
@@ -219,13 +218,16 @@ class Load:
         hosts: The hosts among which the conversations are divided. A host that is listed twice gets two shares.
         size: The number of simultaneous conversations, at least `CALLERS`. Each has a slot from 0 to `size - 1`.
         name_of: A function that returns the agent for a conversation's slot and its unique number.
+        length: The number of calls after which a conversation ends.
 
     Attributes:
         completed: The calls that ran as their kind requires.
         diverted: The other calls, by their last response. For example, a voter can lack a transcript during a fault.
     """
 
-    def __init__(self, hosts: Sequence[Host], size: int, name_of: Callable[[int, int], str]) -> None:
+    def __init__(
+        self, hosts: Sequence[Host], size: int, name_of: Callable[[int, int], str], length: int = CONVERSATION_CALLS
+    ) -> None:
         self.size = size
         self.completed = Counter[Kind]()
         self.diverted = Counter[str]()
@@ -233,14 +235,13 @@ class Load:
         self._name_of = name_of
         self._numbers = count()
         self._rng = random.Random(0)
-        self._length = CONVERSATION_CALLS
+        self._length = length
         self._waiting = deque(self._begin(slot) for slot in range(size))
 
-    def age(self, length: int, *, to_end: bool = False) -> None:
-        """Let conversations last for `length` calls, and advance each to a random call or to its last call."""
-        self._length = length
+    def age(self) -> None:
+        """Advance each conversation to a random call."""
         for conversation in self._waiting:
-            position = length - 1 if to_end else self._rng.randrange(length)
+            position = self._rng.randrange(self._length)
             while conversation.calls < position:
                 self._grow(conversation)
 
@@ -259,15 +260,6 @@ class Load:
         async with asyncio.TaskGroup() as group:
             for _ in range(CALLERS):
                 group.create_task(work())
-
-    def agent_bytes(self) -> int:
-        """Return the space that a node's cache charges for an agent with one conversation of `CONVERSATION_CALLS`."""
-        conversation = self._begin(0)
-        while conversation.calls < CONVERSATION_CALLS:
-            self._grow(conversation)
-        cache = TranscriptCache()
-        cache.extend(conversation.agent, Transcript(), conversation.transcript.since(0), now=0)
-        return cache.used_bytes
 
     def _begin(self, slot: int) -> _Conversation:
         number = next(self._numbers)
