@@ -34,6 +34,14 @@ def test_package_set_satisfies_its_declared_requirements(name: str) -> None:
         assert all(version in requirement.specifier for version in versions), f"{requirement}: run `make lock`"
 
 
+@pytest.mark.parametrize("name", packages.SEPARATE_SETS)
+def test_separate_set_has_its_requirement_and_only_hashed_packages(name: str) -> None:
+    assert Requirement(packages.SEPARATE_SETS[name][0]) in pins(name), "run `make lock`"
+    assert not re.sub(
+        r"[a-z0-9.-]+==\S+( ;[^\\\n]+)?( \\\n    --hash=sha256:[0-9a-f]{64})+\n", "", packages.locked(name)
+    )
+
+
 def test_lock_file_has_only_hashed_packages_that_belong_to_a_set() -> None:
     entry = r"[a-z0-9.-]+==\S+( ;[^\\\n]+)?( \\\n    --hash=sha256:[0-9a-f]{64})+\n    # sets:( [a-z]+)+\n"
     assert re.sub(entry, "", packages.LOCK.read_text()) == packages.HEADER

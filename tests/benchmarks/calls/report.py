@@ -92,7 +92,7 @@ def ratios_table(new: Engine, old: Engine, scenarios: Iterable[Scenario], rounds
         after, before = (value(Measurement.total(rounds[engine, scenario])) for engine in (new, old))
         pairs = zip(rounds[new, scenario], rounds[old, scenario], strict=True)
         ratios = [value(first) / value(second) for first, second in pairs]
-        return f"{figure(after)} / {figure(before)} = {after / before:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        return f"{after:.1f} / {before:.1f} = {after / before:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
     values: dict[str, Callable[[Measurement], float]] = {
         "Total CPU time in ms": Measurement.cpu_ms,
