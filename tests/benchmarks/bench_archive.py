@@ -36,7 +36,7 @@ REMAINING = 100
 SAMPLES = 100
 
 DAILY_CALLS = 20 * 8640
-"""The calls of 20 agents that each make one every 10 s. Their mix is that of `bench_fleet`."""
+"""The calls of 20 agents that each make one every 10 s."""
 
 
 def cpu_ms(work: Callable[[], object]) -> float:

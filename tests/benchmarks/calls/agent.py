@@ -24,7 +24,7 @@ TIMEOUT_SECONDS = 60
 
 @dataclass(frozen=True)
 class Scenario:
-    """What is measured: the kind of call, the first size of each conversation, and the number of concurrent callers."""
+    """A kind of call, the first size of each conversation, and the number of concurrent callers."""
 
     kind: Kind
     kilobytes: int

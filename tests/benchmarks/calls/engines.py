@@ -146,7 +146,7 @@ class Engine:
 
     def spawn(self, *command: str | Path, **pipes: Any) -> int:
         """Start a process, and return its ID."""
-        streams = {"stdin": subprocess.DEVNULL, "stdout": self._log, "stderr": self._log} | pipes
+        streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": self._log, "stderr": self._log} | pipes
         # Each process has its own session, as a node does, because Linux divides CPU time between sessions.
         self._processes.append(subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, start_new_session=True, **streams))
         return self._processes[-1].pid
