@@ -16,10 +16,11 @@ import resource
 import socket
 import ssl
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from heapq import nlargest
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -31,6 +32,12 @@ from replication.errors import OperatorError
 
 MAX_CONNECTIONS: Final = 2048
 """The maximum number of incoming connections. Each unauthenticated connection takes about 20 KiB, 40 MiB in total."""
+
+MAX_FLEET_CONNECTIONS: Final = 8192
+"""The maximum for a node or a mirror, to which every sidecar connects.
+
+Eviction leaves 5,120 connections, which fits 5,000 sidecars beside the voters and the other clients.
+"""
 
 RESERVED_FILES: Final = 192
 """The file descriptors reserved for the database, temporary files, metrics, and connections to up to 99 peers."""
@@ -238,7 +245,8 @@ class Capacity:
             counts = Counter(holders[connection] or "unidentified clients" for connection in evicted)
             summary = ", ".join(f"{count} from {name}" for name, count in counts.most_common(5))
             _log.warning(
-                "near the connection limit; closing the oldest connections of the clients that have the most: %s",
+                "near the connection limit of %d; closing the oldest connections of the clients that have the most: %s",
+                self._size,
                 summary,
             )
         return evicted
@@ -251,10 +259,12 @@ def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
 
     `holders` maps the connections, oldest first, to the names of their clients.
     """
-    by_client: defaultdict[str, list[T]] = defaultdict(list)
+    remaining = Counter(holders.values())
+    ranks: dict[T, int] = {}
     for connection, holder in holders.items():
-        by_client[holder].append(connection)
-    return [max(by_client.values(), key=len).pop(0) for _ in range(min(count, len(holders)))]
+        ranks[connection] = remaining[holder]
+        remaining[holder] -= 1
+    return nlargest(count, ranks, key=ranks.__getitem__)
 
 
 @dataclass(slots=True, eq=False)

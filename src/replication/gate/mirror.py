@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replication._util.listener import listen_at
+from replication._util.listener import MAX_FLEET_CONNECTIONS, connection_limit, listen_at
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE
 
 if TYPE_CHECKING:
@@ -59,4 +59,9 @@ async def serve_mirror(address: str, directory: Path) -> None:
         await send({"type": "http.response.body", "body": body})
 
     with listen_at(address, "--listen") as listener:
-        await serve_http(application, listener, keep_alive_seconds=KEEP_ALIVE_SECONDS)
+        await serve_http(
+            application,
+            listener,
+            keep_alive_seconds=KEEP_ALIVE_SECONDS,
+            connections=connection_limit(MAX_FLEET_CONNECTIONS),
+        )

@@ -36,6 +36,12 @@ ACCOUNT_OVERHEAD_BYTES: Final = 32 * 1024
 It bounds the number of accounts in the cache, and therefore the work of an eviction.
 """
 
+UNPOOLED_BYTES: Final = 28 * 1024
+"""The part of the first account's fixed size that a pool does not count, because it is not real memory.
+
+Otherwise a fleet with one sidecar for each agent would fill half of the pool with fixed sizes.
+"""
+
 IDLE_SECONDS: Final = 900
 """The time without use after which an account's transcripts make room for others."""
 
@@ -244,8 +250,8 @@ class TranscriptPool:
 
     def charge(self, cache: TranscriptCache, size: int) -> None:
         """Add `size` bytes, which may be negative, to the memory of a cache."""
+        self.used_bytes += max(cache.used_bytes + size, UNPOOLED_BYTES) - max(cache.used_bytes, UNPOOLED_BYTES)
         cache.used_bytes += size
-        self.used_bytes += size
         self._in_use[cache] = None
         if not cache.used_bytes:
             del self._in_use[cache]

@@ -253,7 +253,7 @@ class _OpenSegment:
 
     def _subtree_limit(self) -> int:
         is_crowded = len(self.subtrees) >= MAX_OPEN_SUBTREES
-        return min(MAX_SUBTREES, MAX_OPEN_SUBTREES // len(self.newest)) if is_crowded else MAX_SUBTREES
+        return min(MAX_SUBTREES, MAX_OPEN_SUBTREES // len(self.newest) or 1) if is_crowded else MAX_SUBTREES
 
     def begin_subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
         subtree = _OpenSubtree(number, enforcer, account)

@@ -70,9 +70,8 @@ class Node(AuthServer):
         exchange: Any = grpc.unary_stream_rpc_method_handler(self.watch)
         vars(self.interceptor)["_handlers"][EXCHANGE_PATH] = self.interceptor._wrap(EXCHANGE_PATH, exchange)
         async with self.serving(service, [("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS)]):
-            watching = asyncio.ensure_future(
-                ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor, MEMORY).watch()
-            )
+            evictor = ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor, MEMORY)
+            watching = asyncio.gather(evictor.watch(), evictor.check_certificates())
             try:
                 yield self
                 assert not watching.done()

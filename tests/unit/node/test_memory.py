@@ -12,12 +12,13 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
+from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS
 from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
 from replication.node.core.denials import DenialMemory
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.rpc.transcript_intake import TranscriptIntake
 from replication.node.setup.config import NodeConfig, PermitSettings
-from replication.node.setup.memory import NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
+from replication.node.setup.memory import CONNECTION_BYTES, NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
 from replication.node.verdicts.permit_quotas import RequestPool
 from replication.policy.file.loading import parse_policy
 from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
@@ -36,7 +37,23 @@ def test_memory_sizes_from_the_documented_minimum_add_up_to_less_than_the_settin
     queues = 2 * sizes.request_bytes + sizes.buffer_bytes + sizes.recorder_bytes
     node = NODE_MIB * MIB + sizes.transcript_bytes + queues + 3 * sizes.records * RECORD_BYTES
     policy = workers * (sizes.worker_bytes + sizes.transcript_bytes) + (1 + workers) * WORKER_MIB * MIB
-    assert node + policy < total_mib * MIB
+    assert node + policy + (sizes.connections - MAX_CONNECTIONS) * CONNECTION_BYTES < total_mib * MIB
+
+
+@given(st.integers(440, 10**4), st.integers(1, 1000))
+def test_memory_sizes_with_more_memory_never_shrink(total_mib: int, more: int) -> None:
+    small, large = (MemorySizes.of(NodeConfig("a", "a:1", memory_mib=mib)) for mib in (total_mib, total_mib + more))
+    assert all(before <= after for before, after in zip(small, large, strict=True))
+    assert small.connections == MAX_CONNECTIONS or total_mib > NodeConfig("a", "a:1").memory_mib
+
+
+def test_memory_sizes_of_2048_mib_fit_5000_sidecars_with_a_conversation_each() -> None:
+    sizes = MemorySizes.of(NodeConfig("a", "a:1", memory_mib=2048))
+    assert LOW_WATERMARK * sizes.connections > 5000
+    pool = TranscriptPool(sizes.transcript_bytes // 100)
+    entries = [TranscriptEntry(EntryKind.RESULT, "x" * 1000)] * 20
+    heads = [pool.cache_of(f"host-{number}").extend("agent", Transcript(), entries, 0).head for number in range(50)]
+    assert all(pool.cache_of(f"host-{number}").get("agent", head, 0) for number, head in enumerate(heads))
 
 
 def store(pool: TranscriptPool, enforcer: str, account: str, size: int, now: float = 0) -> Transcript:

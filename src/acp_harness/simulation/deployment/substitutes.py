@@ -184,6 +184,7 @@ def _host(engine: Engine) -> Iterator[_Substitute]:
     yield worker, "WorkerPipe", _PolicyWorker
     yield socket, "create_connection", refuse
     yield ConnectionEvictor, "watch", lambda _: asyncio.Event().wait()
+    yield ConnectionEvictor, "check_certificates", lambda _: asyncio.Event().wait()
     yield server, "connection_limit", lambda *_: 2048
     yield server, "notify_ready", lambda: None
 

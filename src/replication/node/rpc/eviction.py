@@ -23,6 +23,7 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
@@ -49,6 +50,9 @@ PAUSE_FACTOR: Final = 9
 
 CERTIFICATE_CHECK_SECONDS: Final = 1.0
 """The interval between checks of the TLS certificates of connected callers."""
+
+CERTIFICATE_BATCH_SIZE: Final = 64
+"""The number of checks after which other work runs. After a change of the CAs, each check verifies a chain again."""
 
 RESERVED_PER_VOTER: Final = 8
 """The number of connections per voter that are never evicted to make room. They must have proved the voter's key."""
@@ -81,28 +85,35 @@ class ConnectionEvictor:
         """The number of open files that were not incoming connections at the last scan."""
         self._since: dict[str, float] = {}
 
+    async def check_certificates(self) -> None:
+        """Have `watch` close the connections whose TLS certificates have become invalid, until canceled."""
+        while True:
+            await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
+            for number, (peer, caller) in enumerate(list(self._callers.items()), 1):
+                # The port may have a new connection by now.
+                if not self._has_valid_certificate(caller) and self._callers.get(peer) == caller:
+                    self._interceptor.to_evict.add(peer)
+                if not number % CERTIFICATE_BATCH_SIZE:
+                    await asyncio.sleep(0)
+
     async def watch(self) -> None:
         """Scan the incoming connections and evict excess or invalid connections until canceled."""
-        last_checked = time.monotonic()
-        busy_until = last_checked + QUIET_SECONDS
+        busy_until = time.monotonic() + QUIET_SECONDS
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(COUNT_SECONDS if time.monotonic() < busy_until else QUIET_COUNT_SECONDS):
                     await self._interceptor.eviction_requested.wait()
             started = time.perf_counter()
             to_close = self._interceptor.to_evict.copy()
-            if time.monotonic() - last_checked >= CERTIFICATE_CHECK_SECONDS:
-                last_checked = time.monotonic()
-                to_close |= {peer for peer, caller in self._callers.items() if not self._has_valid_certificate(caller)}
             with contextlib.suppress(OSError):  # Out of file descriptors. Retry in the next round.
-                files = len(_open_files())
+                files = _count_open_files()
                 is_growing = self._has_grown()
                 if is_growing:
                     to_close |= self._largest_buffers()
                 if is_growing or files > self._quiet_files:
                     busy_until = time.monotonic() + QUIET_SECONDS
                 count = files - self._other_files
-                if to_close or self._capacity.is_near_limit(max(count, len(self._callers) // 2)):
+                if to_close or self._capacity.is_near_limit(max(count, len(self._callers))):
                     self._evict(to_close)
             self._interceptor.to_evict.clear()
             self._interceptor.eviction_requested.clear()
@@ -187,6 +198,11 @@ class ConnectionEvictor:
 
 def _open_files() -> list[str]:
     return os.listdir("/dev/fd")  # noqa: PTH208  # Faster than pathlib, and runs up to ten times per second.
+
+
+def _count_open_files() -> int:
+    """Return the number of open files. Linux 6.2 reports it as a size, which saves listing thousands of them."""
+    return Path("/dev/fd").stat().st_size or len(_open_files())
 
 
 def _incoming(port: int) -> tuple[dict[str, int], int]:

@@ -38,10 +38,12 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from replication._util.limits import LOCAL_OPERATOR
+from replication._util.listener import MAX_FLEET_CONNECTIONS
 from replication._util.ratelimit import RateLimiter
 from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
+from replication.api.messages import GetStatusListFileRequest
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
 from replication.crypto.pki import check_certificate, load_chain, verified_path
 from replication.crypto.revocation import certificate_entries, revocation_entries
@@ -58,6 +60,7 @@ from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.setup.directory import TlsFiles
+from replication.verify.status_list import HEAD_FILE
 
 if TYPE_CHECKING:
     from replication.node.rpc.pinned_keys import PinnedKeys
@@ -89,7 +92,7 @@ UNKNOWN_METHOD: Final = "/Other/Methods"
 """The placeholder path for all unknown methods. The usual quotas apply, because such calls cost as much as others."""
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=MAX_FLEET_CONNECTIONS)  # Every connected caller is checked once a second, so all must fit.
 def _verify_chain(certificate: bytes, authorities: bytes) -> tuple[float, frozenset[str]]:
     """Return the Unix time at which a caller's chain expires, and the entries that would revoke the chain.
 
@@ -146,7 +149,9 @@ class _Slots:
         account = caller.account
         in_use = self._counts[account]
         is_client = not caller.voter_key
-        has_room = in_use < share.guaranteed or (in_use < share.per_client and self._total < share.total)
+        has_room = in_use < share.per_client and self._total < (
+            share.ceiling if in_use < share.guaranteed else share.total
+        )
         if not (has_room if is_client else in_use < share.per_voter):
             raise RequestRejectedError(
                 self._reason,
@@ -174,6 +179,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         trusted: A function that returns the current trusted CAs and revoked TLS certificates.
         metrics: The metrics that record each call.
         pinned_keys: The keys that may call `RESTRICTED_METHODS`.
+        connections: The node's connection limit.
 
     Attributes:
         callers: The latest caller on each connection, by gRPC peer address. `ConnectionEvictor` prunes this mapping.
@@ -182,7 +188,12 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(
-        self, voter_keys: VoterKeys, trusted: Callable[[], TlsFiles], metrics: RpcMetrics, pinned_keys: PinnedKeys
+        self,
+        voter_keys: VoterKeys,
+        trusted: Callable[[], TlsFiles],
+        metrics: RpcMetrics,
+        pinned_keys: PinnedKeys,
+        connections: int = 0,
     ) -> None:
         self.callers: dict[str, Caller] = {}
         self.consumed_bytes = Counter[str]()
@@ -199,7 +210,16 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self._calls = _Slots("calls", RpcReason.TOO_MANY_CALLS, quotas.CALLS)
         self._streams = _Slots("streams", RpcReason.TOO_MANY_STREAMS, quotas.STREAMS)
         self._permit_streams = _Slots(
-            "sidecars", RpcReason.TOO_MANY_STREAMS, quotas.PERMIT_STREAMS, "Run fewer replicas under this name."
+            "sidecars",
+            RpcReason.TOO_MANY_STREAMS,
+            replace(quotas.PERMIT_STREAMS, total=max(quotas.PERMIT_STREAMS.total, connections)),
+            "Run fewer replicas under this name.",
+        )
+        self._followers = _Slots(
+            "followers of the status list",
+            RpcReason.TOO_MANY_STREAMS,
+            quotas.FOLLOWERS,
+            "Above about 600 sidecars, publish the list on a mirror, and start each sidecar with --follow URL.",
         )
         self._cpu_limiter = quotas.CpuLimiter()
         self._abandoned = RateLimiter(quotas.ABANDONED_PER_SECOND, quotas.ABANDONED_BURST)
@@ -372,7 +392,11 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         stream: bool,
     ) -> Any:
         async def handle(request: Any, context: Context) -> Any:
-            response = await inner(_parsed(request, parse), context)
+            parsed = _parsed(request, parse)
+            is_poll = isinstance(parsed, GetStatusListFileRequest) and parsed.name == HEAD_FILE
+            if is_poll and (caller := caller_of(context)).identity.role is Role.ENFORCER:  # A publisher is a viewer.
+                self._followers.take(caller, context)
+            response = await inner(parsed, context)
             if serialize is None:  # The handler has written its responses.
                 return response
             encoded = serialize(response)

@@ -146,7 +146,8 @@ class RpcReason(StrEnum):
     TOO_MANY_STREAMS = "TOO_MANY_STREAMS"
     """The caller has too many open streams on this node.
 
-    Close unused streams, or use another node.
+    Close unused streams, or use another node. If too many sidecars follow the node's status list, let them follow a
+    mirror with `--follow URL`.
     """
 
     TOO_MANY_PENDING = "TOO_MANY_PENDING"

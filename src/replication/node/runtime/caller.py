@@ -11,6 +11,7 @@ import grpc
 
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.limits import LOCAL_OPERATOR
+from replication._util.listener import MAX_FLEET_CONNECTIONS
 from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest, presented_chain
 from replication.crypto.roles import CertificateMalformedError, Identity, Role
 
@@ -71,7 +72,7 @@ def caller_of(context: Context) -> Caller:
     return caller_with(leaf + b"".join(properties.get("x509_pem_cert_chain", ())))
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=MAX_FLEET_CONNECTIONS)
 def caller_with(presented: bytes) -> Caller:
     """Return the caller that a TLS certificate identifies, given all certificates that the caller sent.
 

@@ -252,8 +252,9 @@ class NodeConfig:
     memory_mib: int = 1024
     """The memory for this node and its policy processes together, in MiB.
 
-    The node's caches and queues take their sizes from this value. The minimum is 264, plus 176 for each of
-    `permits.workers`. The key can also be at the top of the settings file.
+    The node's caches and queues take their sizes from this value, and so does its connection limit: 5,000 sidecars
+    need 2,048. The minimum is 264, plus 176 for each of `permits.workers`. The key can also be at the top of the
+    settings file.
     """
     archive_dir: str = DEFAULT_DIRECTORY
     """The directory in which the node archives old blocks, absolute or relative to the node directory.

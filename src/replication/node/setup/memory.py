@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from replication._util.listener import MAX_CONNECTIONS, MAX_FLEET_CONNECTIONS
 from replication._util.toml import ConfigError
 from replication.node.setup.config import NodeConfig
 from replication.storage.volume import MIB
@@ -25,6 +26,15 @@ WORKER_MIB: Final = 56
 MIN_COPY_MIB: Final = 64
 """The minimum memory for caches and queues, per process that holds transcripts. The transcripts take a quarter."""
 
+SMALL_NODE_MIB: Final = 1024
+"""The memory up to which a node has `MAX_CONNECTIONS`."""
+
+CONNECTIONS_PER_MIB: Final = 6
+"""The connections that each further MiB adds, so that 2,048 MiB give `MAX_FLEET_CONNECTIONS`."""
+
+CONNECTION_BYTES: Final = 112 * 1024
+"""The memory for each added connection. A sidecar's takes 150 KiB, and eviction leaves a quarter of them unused."""
+
 RECORD_BYTES: Final = 2048
 """The memory for one remembered denial, counted call or finished proposal."""
 
@@ -40,6 +50,7 @@ class MemorySizes(NamedTuple):
         recorder_bytes: The recorder's backlog and its tables of written entries.
         records: The number of remembered denials, of counted calls, and of cached finished proposals.
         node_bytes: The size of the node's own process above which it enforces `buffer_bytes`.
+        connections: The maximum number of incoming connections.
     """
 
     transcript_bytes: int
@@ -49,6 +60,7 @@ class MemorySizes(NamedTuple):
     recorder_bytes: int
     records: int
     node_bytes: int
+    connections: int
 
     @classmethod
     def of(cls, config: NodeConfig) -> MemorySizes:
@@ -65,9 +77,14 @@ class MemorySizes(NamedTuple):
                 f"memory_mib is {config.memory_mib}, but a node with permits.workers = {workers} needs at least "
                 f"{least_mib}. Raise memory_mib, or in Kubernetes the memory limit of the node's container."
             )
-        # The sizes below add up to 28 parts. The rest is for the totals of limits, fragmentation and brief copies.
-        part = (config.memory_mib - fixed_mib) * MIB // 32
-        transcript_bytes = 8 * part // (1 + workers)
+        added_mib = max(0, config.memory_mib - max(least_mib, SMALL_NODE_MIB))
+        connections = min(MAX_CONNECTIONS + CONNECTIONS_PER_MIB * added_mib, MAX_FLEET_CONNECTIONS)
+        connection_bytes = (connections - MAX_CONNECTIONS) * CONNECTION_BYTES
+        shared_bytes = (config.memory_mib - fixed_mib) * MIB
+        # The connections take nothing from the transcripts, because each sidecar brings a conversation.
+        transcript_bytes = shared_bytes // 4 // (1 + workers)
+        # The sizes below add up to 20 parts. The rest is for the totals of limits, fragmentation and brief copies.
+        part = (3 * shared_bytes // 4 - connection_bytes) // 24
         return cls(
             transcript_bytes=transcript_bytes,
             worker_bytes=WORKER_MIB * MIB + 11 * part // workers,
@@ -75,5 +92,6 @@ class MemorySizes(NamedTuple):
             buffer_bytes=3 * part,
             recorder_bytes=part,
             records=part // RECORD_BYTES,
-            node_bytes=NODE_MIB * MIB + transcript_bytes + 7 * part,
+            node_bytes=NODE_MIB * MIB + transcript_bytes + 7 * part + connection_bytes,
+            connections=connections,
         )
