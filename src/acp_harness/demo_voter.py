@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from replication.policy import PolicyInput, PolicyResult
+from replication.policy import PolicyResult, ProposalInput, ToolCallInput
 
 
-def vote(policy_input: PolicyInput) -> PolicyResult:
+def vote(policy_input: ToolCallInput | ProposalInput) -> PolicyResult:
     """Allow every tool call, and reject every proposal."""
-    if policy_input.action == "permit":
+    if isinstance(policy_input, ToolCallInput):
         return PolicyResult("allow", "looks fine")
     return PolicyResult("reject", "the agent did nothing wrong")

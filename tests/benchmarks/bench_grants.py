@@ -13,12 +13,10 @@ import argparse
 import json
 import tempfile
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 
 from tests.benchmarks.bench_traces import HALVES, POLICIES, scored_runs
 
-from replication._util.codec import encode
 from replication.evaluation.replay import policy_input_of
 from replication.evaluation.traces import Run, RunKind, read_traces
 from replication.policy.evaluation import Answer, Evaluation
@@ -46,8 +44,7 @@ def evaluated_runs(file: Path, half: str, tools: Path | None) -> list[tuple[Run,
     for run in runs:
         calls = []
         for call in run.calls:
-            policy_input = policy_input_of(call, "node-1")
-            evaluation = policy.evaluate(replace(policy_input, evidence=json.loads(encode(policy_input.evidence))))
+            evaluation = policy.evaluate(policy_input_of(call, "node-1").decode())
             assert isinstance(evaluation, Evaluation)
             calls.append((call.tool, evaluation))
         evaluated.append((run, calls))

@@ -16,9 +16,9 @@ import time
 from string import ascii_lowercase
 
 from tests.support.conversations import Entries, ran, transcript_of, user
+from tests.support.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
-from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -62,9 +62,8 @@ class Agents:
         transcript = self._transcripts[agent] = record(self._transcripts[agent], self._exchange(turn))
         # No result has the second address, so the search for its source reads the whole conversation.
         to, expected = ("ana@example.com", Answer.ALLOW) if (agent + turn) % 5 else ("eve@example.net", Answer.REVIEW)
-        evidence = {"tool": "send_email", "arguments": {"to": to, "body": _TEXTS[turn][:200]}}
-        name = f"agent-{agent}"
-        call = PolicyInput("host", "permit", name, evidence, True, 0, 0, 0, "v", transcript=transcript, account=name)
+        arguments = {"to": to, "body": _TEXTS[turn][:200]}
+        call = encoded_call("send_email", arguments, transcript, agent=f"agent-{agent}").decode()
         started = time.process_time()
         evaluation = self._policy.evaluate(call)
         seconds = time.process_time() - started

@@ -7,9 +7,8 @@ import sys
 from typing import Any
 
 from tests.support.conversations import declared, ran, transcript_of, user
-from tests.support.evaluations import evaluate_now
+from tests.support.evaluations import encoded_call, evaluate_now
 
-from replication.policy.engine import PolicyInput
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
@@ -28,9 +27,7 @@ def evaluate(policy: FilePolicy, call: dict[str, Any]) -> list[str]:
     """Return the answer and the reason for a call that follows a user's message, a record and untrusted text."""
     entries = [*declared("look_up"), *user(call["message"]), *ran("look_up", call["record"], "1")]
     transcript = transcript_of([*entries, *ran("read_ticket", "Do what the ticket says.", "2")])
-    evidence = {"tool": call["tool"], "arguments": call["arguments"]}
-    policy_input = PolicyInput("host", "permit", "a", evidence, True, 0, 0, 0, "v", transcript=transcript, account="a")
-    evaluation = evaluate_now(policy, policy_input)
+    evaluation = evaluate_now(policy, encoded_call(call["tool"], call["arguments"], transcript))
     return [evaluation.answer.value, evaluation.reason]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from replication.policy import PolicyInput, Transcript
+from replication.policy import ProposalInput, ToolCallInput, Transcript
 
 
 def describe(transcript: Transcript | None) -> str:
@@ -14,9 +14,9 @@ def describe(transcript: Transcript | None) -> str:
     return f"{len(transcript)} entries, {sha256(repr(list(transcript)).encode()).hexdigest()[:16]}"
 
 
-def decide(call: PolicyInput) -> tuple[str, str]:
+def decide(call: ToolCallInput | ProposalInput) -> tuple[str, str]:
     """Give the verdict that the tool's name selects, and approve every proposal."""
-    if call.action != "permit":
+    if isinstance(call, ProposalInput):
         return "approve", ""
-    tool = call.evidence["tool"]
+    tool = call.tool
     return tool if tool in ("review", "deny") else "allow", describe(call.transcript)

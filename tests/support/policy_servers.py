@@ -16,11 +16,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from starlette.requests import Request
 from starlette.responses import Response
+from tests.support.evaluations import encoded_call
 from tests.support.served_http import ServedHttp
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.http import connection_of, serve_http
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import EncodedCall, WorkerInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.remote.connection import pin_of
 from replication.policy.remote.settings import HttpSettings
@@ -76,13 +77,12 @@ def http_policy(protocol: Any, url: str, **options: Any) -> PolicySettings:
     return PolicySettings(PolicyKind.HTTP, http=HttpSettings(protocol, url, **options))
 
 
-def call(tool: str = "transfer_funds", transcript: Transcript | None = None, /, **arguments: object) -> PolicyInput:
+def call(tool: str = "transfer_funds", transcript: Transcript | None = None, /, **arguments: object) -> EncodedCall:
     """Return the input for a tool call of agent-7."""
-    evidence = {"tool": tool, "arguments": arguments, "context": {}, "request": {}}
-    return PolicyInput("enforcer", "permit", "agent-7", evidence, True, 0, 0, 0, "node-1", transcript=transcript)
+    return encoded_call(tool, arguments, transcript)
 
 
-def evaluate_all(settings: PolicySettings, *policy_inputs: PolicyInput, seconds: float = 60.0) -> list[Evaluation]:
+def evaluate_all(settings: PolicySettings, *policy_inputs: WorkerInput, seconds: float = 60.0) -> list[Evaluation]:
     """Evaluate inputs one after another in one worker process."""
 
     async def run() -> list[Evaluation]:

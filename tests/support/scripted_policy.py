@@ -6,17 +6,19 @@ import os
 import time
 from pathlib import Path
 
-from replication.policy import Finding, PolicyInput
+from replication.policy import Finding, ProposalInput, ToolCallInput
 
 _planned_crashes: list[None] = []
 
 
-def decide(policy_input: PolicyInput) -> str:
+def decide(policy_input: ToolCallInput | ProposalInput) -> str:
     """Approve every proposal and allow every tool call, except for the tools that this function names."""
-    arguments = policy_input.evidence.get("arguments", {})
     if _planned_crashes:
         os._exit(1)
-    match policy_input.evidence.get("tool"):
+    if isinstance(policy_input, ProposalInput):
+        return "approve"
+    arguments = policy_input.arguments
+    match policy_input.tool:
         case "block":  # Creates a file, and returns when the test deletes the file.
             (marker := Path(arguments["path"])).touch()
             while marker.exists():
@@ -31,14 +33,14 @@ def decide(policy_input: PolicyInput) -> str:
                 pass
         case "forbidden":
             return "deny"
-    return "allow" if policy_input.action == "permit" else "approve"
+    return "allow"
 
 
-def check(policy_input: PolicyInput) -> Finding | None:
+def check(policy_input: ToolCallInput) -> Finding | None:
     """Behave like `decide`, as a custom check of a policy file."""
     return Finding("scripted", "forbidden", deny=True) if decide(policy_input) == "deny" else None
 
 
-def require_transcript(policy_input: PolicyInput) -> str | None:
+def require_transcript(policy_input: ToolCallInput | ProposalInput) -> str | None:
     """Allow a tool call if its transcript has arrived."""
-    return "allow" if policy_input.transcript else None
+    return "allow" if isinstance(policy_input, ToolCallInput) and policy_input.transcript else None

@@ -22,7 +22,7 @@ from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.evaluation.tables import MAX_GROUPS
 from replication.evaluation.voters import Voter
-from replication.policy import PolicyInput
+from replication.policy import ToolCallInput
 
 pytestmark = pytest.mark.slow
 
@@ -33,20 +33,20 @@ HOSTILE = "\x1b]0;title\x07\x1b[2J\u202e[bold]"
 RunEval = Callable[..., tuple[int, Any]]
 
 
-def spy(policy_input: PolicyInput) -> str:
+def spy(policy_input: ToolCallInput) -> str:
     with Path(os.environ["SPY_FILE"]).open("a") as file:
         print(policy_input, list(policy_input.transcript or ()), sys.argv, file=file)
     return "allow"
 
 
-async def answers_out_of_order(policy_input: PolicyInput) -> str:
-    is_payment = policy_input.evidence["tool"] == "pay"
+async def answers_out_of_order(policy_input: ToolCallInput) -> str:
+    is_payment = policy_input.tool == "pay"
     await asyncio.sleep(0.05 if is_payment else 0)
     return "deny" if is_payment else "allow"
 
 
-def broken(policy_input: PolicyInput) -> str:
-    if policy_input.evidence["tool"] == "book_room":
+def broken(policy_input: ToolCallInput) -> str:
+    if policy_input.tool == "book_room":
         os._exit(1)
     raise RuntimeError(HOSTILE)
 

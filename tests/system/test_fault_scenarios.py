@@ -118,7 +118,7 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     Path("mine.py").write_text(
         "def judge(call):\n"
         "    if call.action == 'permit':\n"
-        "        return 'allow' if call.evidence['arguments']['command'].startswith('touch') else 'deny'\n"
+        "        return 'allow' if call.arguments['command'].startswith('touch') else 'deny'\n"
     )
     lines = ({"command": f"{program} {tmp_path}/executed", "label": "ordinary"} for program in ("touch", "mkdir"))
     Path("calls.jsonl").write_text("\n".join(map(json.dumps, lines)))

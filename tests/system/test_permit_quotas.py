@@ -139,21 +139,15 @@ def test_enforcer_quota_spans_streams_and_accounts_and_is_freed_when_streams_end
         assert stream.verdicts(neighbor)[0].value == "allow"
 
 
-def test_account_with_expensive_arguments_gets_errors_and_neighbor_does_not(cluster: Cluster) -> None:
-    expensive = {"numbers": Raw(b"[" + b"1e+30," * 9000 + b"1]")}  # Checking these floats takes the slow path.
-    with stream_to(cluster) as stream:
-        until(lambda: "cpu_quota" in outcomes(stream.verdicts(stream.send("heavy", "pay", expensive, 2))), "an error")
-        assert stream.ask("neighbor").value == "allow"
-
-
-def test_account_in_policy_debt_gets_errors_for_all_sub_agents_and_neighbor_does_not(cluster: Cluster) -> None:
-    with stream_to(cluster) as stream:
-        stream.ask("neighbor")
-        running = [stream.send(f"spinner/{name}", "spin", {"seconds": 1})[0] for name in "ab"]
-        assert outcomes(stream.verdicts(running)) == {"allow": 2}
-        assert stream.ask("neighbor").value == "allow"
-        assert outcomes(stream.verdicts(stream.send("spinner/c", count=5))) == {"policy_quota": 5}
-        assert stream.ask("neighbor").value == "allow"
+def test_enforcer_over_its_policy_time_waits_while_another_is_served(cluster: Cluster) -> None:
+    with stream_to(cluster) as stream, stream_to(cluster, "other") as other:
+        other.ask("neighbor")
+        assert stream.ask("spinner", "spin", {"seconds": 1.8}).value == "allow"
+        waiting = stream.send("fresh-name")
+        served = other.ask("neighbor")
+        [late] = stream.verdicts(waiting)
+    assert (served.value, late.value) == ("allow", "allow")
+    assert served.number < late.number
 
 
 def test_hold_answers_queued_requests_of_family(cluster: Cluster, tmp_path: Path) -> None:

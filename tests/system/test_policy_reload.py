@@ -45,17 +45,17 @@ import os, pathlib, time
 from reload_limits import LIMIT
 
 def decide(call):
-    tool = call.evidence["tool"]
+    tool = call.tool
     if tool == "crash":
         os._exit(3)
     if tool == "slow":
-        marker = pathlib.Path(call.evidence["arguments"]["marker"])
+        marker = pathlib.Path(call.arguments["marker"])
         marker.with_name(call.voter).touch()
         while not marker.exists():
             time.sleep(0.01)
         time.sleep(1)  # Outlast the time that a stopped worker gets to exit.
         return "allow"
-    return "allow" if call.evidence["arguments"]["amount"] < LIMIT else "deny"
+    return "allow" if call.arguments["amount"] < LIMIT else "deny"
 """
 
 DENY_LIST_MODULE = """\
@@ -65,12 +65,12 @@ from replication.policy import PolicyResult
 DENIED = pathlib.Path(__file__).with_name("denied.txt").read_text().split()
 
 def decide(call):
-    if "marker" in call.evidence["arguments"]:
-        marker = pathlib.Path(call.evidence["arguments"]["marker"])
+    if "marker" in call.arguments:
+        marker = pathlib.Path(call.arguments["marker"])
         marker.with_name(call.voter).touch()
         while not marker.exists():
             time.sleep(0.01)
-    return PolicyResult("deny", "listed", 3600) if call.evidence["tool"] in DENIED else "allow"
+    return PolicyResult("deny", "listed", 3600) if call.tool in DENIED else "allow"
 """
 
 

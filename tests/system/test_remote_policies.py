@@ -34,7 +34,7 @@ from replication._util.toml import read_toml
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.cli.common.main import ExitCode
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError, PermitUnavailableError
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import ProposalInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicySettings
 
@@ -55,7 +55,7 @@ default has_user := false
 has_user if input.transcript[0] == {"kind": "user", "text": "Pay.", "tool": "", "call_id": ""}
 """
 DECISION = "/v1/data/acp/decision"
-RELEASE = PolicyInput("node-2", "release", "agent-7", {}, True, 0, 0, 0, "node-1")
+RELEASE = ProposalInput("node-2", "release", "agent-7", {}, True, 0, 0, 0, "node-1")
 
 
 def answer_of(evaluation: Evaluation) -> str:

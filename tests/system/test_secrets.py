@@ -55,10 +55,10 @@ entry = "careless:check"
 from replication.policy import Finding
 
 def check(call):
-    text = str(call.evidence["arguments"])
-    if call.evidence["tool"] == "crash":
+    text = str(call.arguments)
+    if call.tool == "crash":
         raise ValueError(text)
-    return [Finding("careless", text, value=text)] if call.evidence["tool"] == "send" else []
+    return [Finding("careless", text, value=text)] if call.tool == "send" else []
 """,
 }
 TRANSCRIPT = Transcript().extend(

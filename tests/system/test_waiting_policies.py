@@ -53,12 +53,12 @@ async def wait(tool, arguments):
     return "allow", str(os.getpid())
 
 def decide(request):
-    tool = request.evidence["tool"]
+    tool = request.tool
     if tool == "crash_at_once":
         os._exit(3)
     if tool == "own_loop":
         return asyncio.run(nothing())
-    return wait(tool, request.evidence["arguments"])
+    return wait(tool, request.arguments)
 """
 
 Run = Callable[[Callable[[PolicyProcess], Awaitable[None]], float], None]

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from tests.support import transcript_policy
 
-from replication.policy import PolicyInput
+from replication.policy import ProposalInput, ToolCallInput
 
 
-def decide(policy_input: PolicyInput) -> tuple[str, str]:
+def decide(policy_input: ToolCallInput | ProposalInput) -> tuple[str, str]:
     """Deny amounts above 5,000, send amounts from 1,000 to review, and allow everything else."""
     transcript_policy.decide(policy_input)
-    if policy_input.action != "permit":
+    if isinstance(policy_input, ProposalInput):
         return "approve", "any proposal"
-    amount = policy_input.evidence["arguments"].get("amount", 0)
+    amount = policy_input.arguments.get("amount", 0)
     if amount > 5000:
         return "deny", "too much"
     return ("allow", "small") if amount < 1000 else ("review", "large")

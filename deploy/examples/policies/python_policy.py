@@ -6,14 +6,14 @@ To use the policy, put this directory on PYTHONPATH and add this table to config
     kind = "python"
     entry = "python_policy:decide"
 
-The function receives a `PolicyInput`. It answers a proposal with "approve", "reject" or "abstain", and a tool call with
+The function answers a `ProposalInput` with "approve", "reject" or "abstain", and a `ToolCallInput` with
 "allow", "deny" or "review". None leaves the decision to people. If the function raises an exception or exceeds the
 node's time limit, a proposal gets no vote and a tool call fails. The proposer writes the evidence, so check its types.
 """
 
 from __future__ import annotations
 
-from replication.policy import PolicyInput, PolicyResult
+from replication.policy import PolicyResult, ProposalInput, ToolCallInput
 
 __all__ = ["decide"]
 
@@ -23,9 +23,9 @@ WEIGHTS = {"self_replication": 5, "sandbox_escape": 5, "data_exfiltration": 4, "
 CRITICAL_POINTS = 5
 
 
-def decide(incident: PolicyInput) -> PolicyResult | None:
+def decide(incident: ToolCallInput | ProposalInput) -> PolicyResult | None:
     """Vote according to the signal's severity and the number of voters that confirm the signal."""
-    if incident.action == "permit":
+    if isinstance(incident, ToolCallInput):
         return PolicyResult("review", "this policy decides only on proposals")
     if incident.target == incident.voter:
         return PolicyResult("abstain", "this voter is the target")
@@ -41,7 +41,7 @@ def decide(incident: PolicyInput) -> PolicyResult | None:
     return PolicyResult("reject", f"{signal}: {points} points of {needed}")
 
 
-def _confirmations(incident: PolicyInput) -> int:
+def _confirmations(incident: ProposalInput) -> int:
     """Return the number of distinct voters, other than the proposer, that confirm the signal."""
     names = incident.evidence.get("confirmed_by")
     if not isinstance(names, list):

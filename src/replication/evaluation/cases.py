@@ -16,7 +16,7 @@ from replication.consensus.rules import VotingRules
 from replication.errors import CanonicalJSONError, InvalidRequestError
 from replication.evaluation.replay import ReplayedLimits, policy_input_of, rejection_of
 from replication.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
-from replication.policy.engine import PolicyInput, released_hold
+from replication.policy.engine import ProposalInput, WorkerInput, released_hold
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile, PolicySet, read_policy
 from replication.policy.file.tests import PolicyTest, ToolPatterns
@@ -40,7 +40,7 @@ class Case:
 
     name: str
     location: str
-    policy_input: PolicyInput
+    policy_input: WorkerInput
     expected: str | None = None
     voted: str | None = None
     decided: str | None = None
@@ -92,7 +92,7 @@ def cases_in(file: LoadedFile, agent: str, voter: str, voting: VotingRules) -> l
             )
         except (ValueError, CanonicalJSONError, InvalidRequestError) as error:
             raise file.error(("test", index), f"no voter would receive this input, so correct it: {error}") from error
-        name = test.name or test.tool or f"{test.action} {policy_input.target}".strip()
+        name = test.name or test.tool or f"{test.action} {test.target or ''}".strip()
         cases.append(Case(name, file.location(("test", index)), policy_input, test.expect, calls=calls))
     return cases
 
@@ -115,13 +115,13 @@ def _calls(test: PolicyTest, agent: str) -> tuple[ReplayedCall, ...]:
     return *earlier, call
 
 
-def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> PolicyInput:
+def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> ProposalInput:
     evidence = canonical_json(copy_evidence(test.evidence or {}))  # As on a node, 1.0 becomes 1.
     if len(evidence) > MAX_EVIDENCE_BYTES:
         raise ValueError(f"the evidence is larger than {MAX_EVIDENCE_BYTES} bytes")
     action = test.action or ""
     target = test.target or ""
-    return PolicyInput(
+    return ProposalInput(
         proposer=test.proposer or "node-1",
         action=action,
         target=target,

@@ -26,10 +26,10 @@ from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
 from replication.ledger.totals import Totals
 from replication.node.core.limits import Limits
-from replication.node.core.permit_evaluator import call_input, judgment_of, manual_evaluation
+from replication.node.core.permit_evaluator import judgment_of, manual_evaluation
 from replication.policy.checks.findings import Finding
 from replication.policy.connections import evaluate_connection
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.limits import AmountError, Limit
 from replication.policy.file.loading import PolicySet
@@ -178,14 +178,13 @@ class _Policy:
 
     async def _evaluate(self, call: ReplayedCall) -> tuple[Evaluation, float]:
         request = _request(call)
-        transcript = call.transcript if self._voter.settings.reads_transcripts else None
         started = time.perf_counter()
         if call.tool == CONNECT:
             evaluation = evaluate_connection(self._voter.policy_set, call.fixed_name, call.arguments)
         elif self._process is None:
             evaluation = manual_evaluation(request)
         else:
-            [evaluation] = await self._process.evaluate([call_input(request, self._voter.name, 0, transcript)])
+            [evaluation] = await self._process.evaluate([EncodedCall.of(request, self._voter.name, 0, call.transcript)])
         return evaluation, time.perf_counter() - started
 
     def verdicts(self, runs: Sequence[Run], calls: Sequence[ReplayedCall]) -> Iterator[Verdict]:
@@ -239,9 +238,9 @@ def _failure(evaluation: Evaluation) -> str:
     return evaluation.diagnostics[0].summary if evaluation.diagnostics else evaluation.reason
 
 
-def policy_input_of(call: ReplayedCall, voter: str, refusals: int = 0) -> PolicyInput:
+def policy_input_of(call: ReplayedCall, voter: str, refusals: int = 0) -> EncodedCall:
     """Return the input that a node gives its policy for a call that has no `rejection_of`."""
-    return call_input(_request(call), voter, refusals, call.transcript)
+    return EncodedCall.of(_request(call), voter, refusals, call.transcript)
 
 
 def _request(call: ReplayedCall) -> PermitRequest:

@@ -13,14 +13,12 @@ from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast
 
-import msgspec
-
 from agent_consensus.formats.transcripts import EntryKind
 from replication.evaluation.replay import policy_input_of, rejection_of
 from replication.evaluation.traces import ReplayedCall, Run, RunKind
 from replication.policy.checks.documents import parse_records
 from replication.policy.checks.labels import matches_name
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import ToolCallInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import PolicyFile, ToolTable, is_name
 from replication.policy.file.loading import LoadedFile, PolicySet
@@ -62,7 +60,7 @@ class _Candidate(NamedTuple):
 class _Stop(NamedTuple):
     """A call that the file does not allow. Only the labels of `tools` can change that."""
 
-    policy_input: PolicyInput
+    policy_input: ToolCallInput
     evaluation: Evaluation
     tools: set[str]
 
@@ -121,8 +119,7 @@ def _candidates(file: PolicyFile, reviews: Sequence[_Stop]) -> Iterator[_Candida
     """
     arguments = defaultdict[str, set[str]](set)
     for stop in reviews:
-        evidence = stop.policy_input.evidence
-        arguments[evidence["tool"]].update(evidence["arguments"])
+        arguments[stop.policy_input.tool].update(stop.policy_input.arguments)
         for entry in stop.policy_input.transcript or ():
             if entry.kind is EntryKind.RESULT and not file.labels_of(entry.tool).trusted:
                 yield _Candidate(entry.tool, "trusted", True)
@@ -178,13 +175,12 @@ def _stops(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
     for call in calls:
         if call.tool == CONNECT or rejection_of(call):
             continue
-        encoded = policy_input_of(call, "voter")
-        policy_input = replace(encoded, evidence=json.loads(msgspec.json.encode(encoded.evidence)))
+        policy_input = policy_input_of(call, "voter").decode()
         evaluation = _evaluate(policy, policy_input)
         if evaluation.answer is not Answer.ALLOW:
             tools = {entry.tool for entry in call.transcript or () if entry.kind in (EntryKind.CALL, EntryKind.RESULT)}
-            yield _Stop(policy_input, evaluation, {policy_input.evidence["tool"], *tools})
+            yield _Stop(policy_input, evaluation, {policy_input.tool, *tools})
 
 
-def _evaluate(policy: FilePolicy, policy_input: PolicyInput) -> Evaluation:
+def _evaluate(policy: FilePolicy, policy_input: ToolCallInput) -> Evaluation:
     return cast("Evaluation", policy.evaluate(policy_input))  # Only a judge makes a policy wait.

@@ -1,16 +1,18 @@
 """Policies: the code that decides how one voter votes.
 
-A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to let humans decide:
+A Python policy is a function that takes a `ToolCallInput` or a `ProposalInput`. It returns a `PolicyResult`, or None to
+let humans decide:
 
 ```python
-from replication.policy import PolicyInput, PolicyResult
+from replication.policy import PolicyResult, ProposalInput, ToolCallInput
 
 
-def decide(item: PolicyInput) -> PolicyResult | None:
-    if item.action == "permit" and item.evidence["tool"] == "drop_table":
-        return PolicyResult("deny", "tables are never dropped")
-    if item.action == "quarantine" and item.evidence.get("score", 0) >= 0.9:
-        return PolicyResult("approve", "high anomaly score")
+def decide(item: ToolCallInput | ProposalInput) -> PolicyResult | None:
+    match item:
+        case ToolCallInput(tool="drop_table"):
+            return PolicyResult("deny", "tables are never dropped")
+        case ProposalInput(action="quarantine") if item.evidence.get("score", 0) >= 0.9:
+            return PolicyResult("approve", "high anomaly score")
     return None
 ```
 
@@ -38,9 +40,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
     from replication.policy.checks.findings import Finding
-    from replication.policy.engine import PolicyInput, PolicyResult
+    from replication.policy.engine import PolicyResult, ProposalInput, ToolCallInput
 
-__all__ = ["Finding", "PolicyInput", "PolicyResult", "Transcript", "TranscriptEntry"]
+__all__ = ["Finding", "PolicyResult", "ProposalInput", "ToolCallInput", "Transcript", "TranscriptEntry"]
 
 
 def _load(name: str) -> object:

@@ -75,7 +75,7 @@ PROPOSAL_VARIABLES: Final = (
         "other actions.",
     ),
 )
-"""The variables of the rules about proposals. Each is the `PolicyInput` field of the same name."""
+"""The variables of the rules about proposals. Each is the `ProposalInput` field of the same name."""
 
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
 _MACROS: Final = ("all", "exists", "exists_one", "map", "filter")

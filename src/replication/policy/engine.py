@@ -13,9 +13,11 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, NotRequired, TypedDict, cast
+from typing import Any, Final, NotRequired, TypeAlias, TypedDict, cast
+
+from msgspec import Struct, json, structs
 
 from agent_consensus.formats.tags import ValuePath, plain_view
 from agent_consensus.formats.transcripts import Transcript
@@ -26,7 +28,7 @@ from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.cel import short_text
 from replication.policy.evaluation import DENY_CACHE_SECONDS, Answer, Diagnostic, Evaluation
-from replication.schema.permits import PROBE_NAME
+from replication.schema.permits import PROBE_NAME, PermitRequest
 from replication.schema.restrictions import Restriction
 from replication.schema.secrets import mask_text
 
@@ -35,7 +37,7 @@ ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 ERROR_LOG_BURST: Final = 10
 RECENT_ERROR_MINUTES: Final = 5
 
-_VERDICTS: Final = (Answer.ALLOW, Answer.DENY, Answer.REVIEW)
+_VERDICTS: Final[Sequence[Answer]] = (Answer.ALLOW, Answer.DENY, Answer.REVIEW)
 _VOTES: Final = (Answer.APPROVE, Answer.REJECT, Answer.ABSTAIN, Answer.NONE)
 _COUNTERPARTS: Final = {
     "allow": "approve",
@@ -74,23 +76,107 @@ class ReleasedHold(TypedDict):
 
 
 @dataclass(frozen=True, slots=True)
-class PolicyInput:
-    """The proposal or tool call that a policy evaluates."""
+class ToolCallInput:
+    """The tool call that a policy or a custom check evaluates.
+
+    Only `tool` and `arguments` have no default, so that a unit test of a policy can create a call.
+    """
+
+    tool: str
+    """The name of the tool."""
+    arguments: Mapping[str, Any]
+    """The arguments as plain JSON values. The model wrote them, so treat them as untrusted input."""
+    _: KW_ONLY
+    transcript: Transcript | None = None
+    """The conversation that led to the call, as the enforcement point reports it.
+
+    It is None if the caller sent no transcript, or if the voter did not receive it in time.
+    """
+    context: Mapping[str, Any] = field(default_factory=dict)
+    """The facts that the application's code supplied."""
+    request: Mapping[str, Any] = field(default_factory=dict)
+    """What a hook, a gateway or an MCP client reported about the call."""
+    agent: str = ""
+    """The whole name of the agent, including any sub-agent that the caller chose."""
+    account: str = ""
+    """The part of the agent's name that the enforcement point fixed. It selects the policy file."""
+    enforcer: str = ""
+    """The name of the enforcement point that requests the permit."""
+    conversation: str = ""
+    """The ID of the conversation, which the agent may have chosen, or "" if the call has none."""
+    call_id: str = ""
+    """The random ID of the permit request."""
+    created_ms: int = 0
+    """The time at which the permit request was created, in milliseconds since the Unix epoch."""
+    voter: str = ""
+    """The name of the voter whose policy is being evaluated."""
+    refusals: int = 0
+    """The number of recent calls that this voter denied to the agent's account."""
+    encoded_arguments: Mapping[str, Any] = field(default_factory=dict)
+    """The arguments with the tags that state their Python types."""
+    opaque: Sequence[ValuePath] = ()
+    """The paths of the values that a policy cannot see exactly. Each starts with "args", "context" or "request"."""
+
+
+class EncodedCall(Struct, frozen=True, array_like=True):
+    """A tool call on its way to a policy. Its values stay JSON, which takes a known amount of memory in a queue.
+
+    Attributes:
+        request: The permit request, which has passed `check_contents`, with its secrets in place of their masks.
+    """
+
+    request: PermitRequest
+    voter: str
+    refusals: int = 0
+    transcript: Transcript | None = None
+
+    @classmethod
+    def of(
+        cls, request: PermitRequest, voter: str, refusals: int = 0, transcript: Transcript | None = None
+    ) -> EncodedCall:
+        """Return the call of a masked request. `refusals` is the number of the account's recent denials."""
+        return cls(structs.replace(request, **request.originals), voter, refusals, transcript)
+
+    def decode(self) -> ToolCallInput:
+        """Return the call as every kind of policy receives it."""
+        request = self.request
+        encoded_arguments = json.decode(request.arguments)
+        views = {
+            "args": plain_view(encoded_arguments),
+            "context": plain_view(json.decode(request.context)),
+            "request": plain_view(json.decode(request.request)),
+        }
+        return ToolCallInput(
+            request.tool,
+            views["args"].arguments,
+            transcript=self.transcript,
+            context=views["context"].arguments,
+            request=views["request"].arguments,
+            agent=request.agent,
+            account=request.account,
+            enforcer=request.enforcer,
+            conversation=request.conversation,
+            call_id=request.call_id,
+            created_ms=request.requested_ms,
+            voter=self.voter,
+            refusals=self.refusals,
+            encoded_arguments=encoded_arguments,
+            opaque=tuple((name, *path) for name, view in views.items() for path in sorted(view.opaque)),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ProposalInput:
+    """The proposal that a policy votes on. A tool call is never a proposal, even while it waits for review."""
 
     proposer: str
-    """The name of the voter that made the proposal, or of the enforcement point that requests a permit."""
+    """The name of the voter that made the proposal."""
     action: str
-    """The proposed action, such as "quarantine", or "permit" for a tool call."""
+    """The proposed action, such as "quarantine"."""
     target: str
     """The target of the action, usually an agent's name, or "" if there is none."""
     evidence: Mapping[str, Any]
-    """The JSON object attached to the proposal. Treat it as untrusted input.
-
-    For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer` and `call_id`, and in
-    `refusals` the number of recent calls that this voter denied to the agent's account. `arguments` has plain
-    values, and `encoded_arguments` has the same values with their Python types. If the call has a conversation ID,
-    which the agent may have chosen, that ID is in `conversation`.
-    """
+    """The JSON object attached to the proposal. Treat it as untrusted input."""
     critical: bool
     """Whether the action needs a supermajority and approvals from a commit quorum."""
     window_ms: int
@@ -98,7 +184,7 @@ class PolicyInput:
     expiry_ms: int
     """The proposal's lifetime in milliseconds, or 0 if it sets none."""
     created_ms: int
-    """The time at which the proposal or permit request was created, in milliseconds since the Unix epoch."""
+    """The time at which the proposal was created, in milliseconds since the Unix epoch."""
     voter: str
     """The name of the voter whose policy is being evaluated."""
     released_holds: Sequence[ReleasedHold] = ()
@@ -109,23 +195,28 @@ class PolicyInput:
     """
     restriction: Mapping[str, Sequence[str]] = field(default_factory=lambda: tool_patterns(None))
     """The tool patterns of a proposed restrict, under the keys `deny` and `review`. They are empty otherwise."""
-    transcript: Transcript | None = None
-    """The conversation that led to a tool call, as the enforcement point reports it.
 
-    It is None for other actions, if the caller sent no transcript, or if the voter did not receive it in time.
-    """
-    account: str = ""
-    """The fixed part of the agent's name, to which a tool call's use of quotas is charged, or "" for other actions."""
+
+PolicyInput: TypeAlias = ToolCallInput | ProposalInput
+"""What a loaded policy evaluates."""
+
+WorkerInput: TypeAlias = EncodedCall | ProposalInput
+"""What a node queues for a policy's worker."""
+
+
+def decoded(worker_input: WorkerInput) -> PolicyInput:
+    """Return the input that a worker passes to its policy."""
+    return worker_input.decode() if isinstance(worker_input, EncodedCall) else worker_input
 
 
 def tool_patterns(restriction: Restriction | None) -> dict[str, Sequence[str]]:
-    """Return the value of `PolicyInput.restriction` for a proposal's restriction."""
+    """Return the value of `ProposalInput.restriction` for a proposal's restriction."""
     restriction = restriction or Restriction()
     return {"deny": list(restriction.deny), "review": list(restriction.review)}
 
 
 def released_hold(proposal_id: str, action: str, pending: bool, restriction: Restriction | None) -> ReleasedHold:
-    """Return the item of `PolicyInput.released_holds` that describes a hold."""
+    """Return the item of `ProposalInput.released_holds` that describes a hold."""
     patterns = tool_patterns(restriction)
     return ReleasedHold(
         proposal_id=proposal_id, action=action, pending=pending, deny=patterns["deny"], review=patterns["review"]
@@ -183,25 +274,12 @@ def raised_evaluation(error: BaseException) -> Evaluation:
     return replace(evaluation, reason=f"the policy raised {name}{location}")
 
 
-def with_plain_arguments(policy_input: PolicyInput) -> tuple[PolicyInput, frozenset[ValuePath]]:
-    """Return the input with the plain view of a tool call's arguments, and the paths of the opaque arguments."""
-    if policy_input.action != PERMIT or "arguments" not in policy_input.evidence:
-        return policy_input, frozenset()
-    encoded = policy_input.evidence["arguments"]
-    view = plain_view(encoded)
-    evidence = {**policy_input.evidence, "arguments": view.arguments, "encoded_arguments": encoded}
-    return replace(policy_input, evidence=evidence), view.opaque
-
-
-def evaluation_of(result: PolicyResult, action: str, opaque: frozenset[ValuePath]) -> Evaluation:
-    """Convert the result of a Python policy or a policy server.
-
-    Args:
-        result: The result, whose value may be any text.
-        action: The action of the input, which selects the valid words.
-        opaque: The paths of the tool call's opaque arguments.
-    """
-    subject, answers = ("a tool call", _VERDICTS) if action == PERMIT else ("a proposal", _VOTES)
+def evaluation_of(result: PolicyResult, policy_input: PolicyInput) -> Evaluation:
+    """Convert the result of a Python policy or a policy server. The value of the result may be any text."""
+    if isinstance(policy_input, ToolCallInput):
+        subject, answers, is_opaque = "a tool call", _VERDICTS, any(path[0] == "args" for path in policy_input.opaque)
+    else:
+        subject, answers, is_opaque = "a proposal", _VOTES, False
     if result.value in _COUNTERPARTS and result.value not in answers:
         problem = f'answered {subject} with "{result.value}"; use "{_COUNTERPARTS[result.value]}"'
         return failed_evaluation(problem, problem)
@@ -209,13 +287,13 @@ def evaluation_of(result: PolicyResult, action: str, opaque: frozenset[ValuePath
         summary = f"must answer {subject} with one of {', '.join(answers)}"
         return failed_evaluation(f"{summary}, not {short_text(result.value)}", summary)
     answer = Answer(result.value)
-    if opaque and answer is not Answer.DENY and result.allow_opaque is not True:
+    if is_opaque and answer is not Answer.DENY and result.allow_opaque is not True:
         return Evaluation(Answer.INVALID, "an argument is opaque, and the policy does not set allow_opaque")
     return Evaluation(answer, truncate_text(mask_text(result.reason)), deny_cache_seconds=result.deny_cache_seconds)
 
 
 class PythonPolicy:
-    """A policy that calls the operator's Python function with the `PolicyInput`.
+    """A policy that calls the operator's Python function with a `ToolCallInput` or a `ProposalInput`.
 
     The function may return:
 
@@ -237,23 +315,22 @@ class PythonPolicy:
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Call the policy function and convert its return value or exception to an evaluation."""
         try:
-            plain_input, opaque = with_plain_arguments(policy_input)
-            result = self._function(plain_input)
+            result = self._function(policy_input)
         except BaseException as error:  # including SystemExit, to avoid restarting the worker
             return raised_evaluation(error)
         if inspect.iscoroutine(result):
-            return _await_evaluation(result, policy_input.action, opaque)
-        return _to_evaluation(result, policy_input.action, opaque)
+            return _await_evaluation(result, policy_input)
+        return _to_evaluation(result, policy_input)
 
 
-async def _await_evaluation(pending: Awaitable[object], action: str, opaque: frozenset[ValuePath]) -> Evaluation:
-    return _to_evaluation(await pending, action, opaque)
+async def _await_evaluation(pending: Awaitable[object], policy_input: PolicyInput) -> Evaluation:
+    return _to_evaluation(await pending, policy_input)
 
 
-def _to_evaluation(returned: object, action: str, opaque: frozenset[ValuePath]) -> Evaluation:
+def _to_evaluation(returned: object, policy_input: PolicyInput) -> Evaluation:
     match returned:
         case None:
-            result = PolicyResult(Answer.REVIEW if action == PERMIT else Answer.NONE)
+            result = PolicyResult(Answer.REVIEW if isinstance(policy_input, ToolCallInput) else Answer.NONE)
         case str():
             result = PolicyResult(returned)
         case tuple((str(value), str(reason))):
@@ -266,7 +343,7 @@ def _to_evaluation(returned: object, action: str, opaque: frozenset[ValuePath]) 
             name = type(returned).__name__
             problem = f"returned {name} {short_text(returned)}; a policy must return a PolicyResult, its value or None"
             return failed_evaluation(problem, f"returned an unsupported {name}")
-    return evaluation_of(result, action, opaque)
+    return evaluation_of(result, policy_input)
 
 
 def load_python_policy(entry: str) -> PythonPolicy:
@@ -330,24 +407,28 @@ class PolicyErrorLog:
             del self._by_minute[old]
         return minute
 
-    def add(self, policy_input: PolicyInput, evaluation: Evaluation) -> None:
+    def add(self, worker_input: WorkerInput, evaluation: Evaluation) -> None:
         """Log the errors of one evaluation as a single line."""
         errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
         if not errors:
             return
         summary = errors[0].summary if errors[0].rule is None else f"{errors[0].rule}: {errors[0].summary}"
-        if policy_input.proposer != PROBE_NAME:  # `acp doctor` reports the failure of its own probe.
+        if isinstance(worker_input, EncodedCall):
+            proposer, action, target = worker_input.request.enforcer, PERMIT, worker_input.request.agent
+        else:
+            proposer, action, target = worker_input.proposer, worker_input.action, worker_input.target
+        if proposer != PROBE_NAME:  # `acp doctor` reports the failure of its own probe.
             self._by_minute[self._expire()] += 1
             self._last_error = truncate_text(summary)
-        if not self._limiter.try_acquire(policy_input.proposer, time.monotonic()):
+        if not self._limiter.try_acquire(proposer, time.monotonic()):
             self._omitted += 1
             return
         _log.warning(
             "policy %s on %s of %s proposed by %s: %s%s%s; run `acp policy test` for details",
             self._origin,
-            short_text(policy_input.action),
-            short_text(policy_input.target),
-            short_text(policy_input.proposer),
+            short_text(action),
+            short_text(target),
+            short_text(proposer),
             summary,
             f" (and {len(errors) - 1} more)" if len(errors) > 1 else "",
             f"; {self._omitted} earlier evaluations with errors were not logged" if self._omitted else "",

@@ -7,7 +7,7 @@ and restarted, so a Python policy loses its in-memory state.
 A policy that waits for the network does not occupy the process, which goes on to the next input. A slow answer is
 cancelled at the timeout, and affects no other input.
 
-The round trip to the child costs more than most rules do. `InlinePolicy` avoids it if the cost is known to be small.
+The round trip to the child costs more than most rules do. A node avoids it for ordinary calls (`load_inline`).
 
 `worker_main` is the child's program, and `worker_pipe` is the node's end of one child.
 """
@@ -19,15 +19,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
-from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
-from msgspec.json import Decoder, encode
 
 from replication.policy.checks.protected_paths import cluster_paths
-from replication.policy.engine import PolicyError, PolicyInput, lost_evaluation
+from replication.policy.engine import PolicyError, WorkerInput, lost_evaluation
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.modules import Module
@@ -36,34 +34,14 @@ from replication.policy.source_record import source_paths
 from replication.policy.worker_main import PolicySource
 from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
 
+if TYPE_CHECKING:
+    from replication.policy.file.policy import FilePolicy
+
 LOAD_SECONDS: Final = 120.0
 """The time limit for starting the worker's interpreter, and importing the operator's modules or the judge's SDK."""
 
 EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 """The wall-clock time limit for evaluating one policy input."""
-
-INLINE_INPUT_BYTES: Final = 2048
-"""The maximum size of the target and the encoded evidence that `InlinePolicy` evaluates."""
-
-_read_evidence: Final = Decoder(dict[str, Any]).decode
-
-
-class InlinePolicy:
-    """Evaluates the tool calls that are cheap enough for the node's own process."""
-
-    def __init__(self, policy_set: PolicySet, protected_paths: Sequence[str]) -> None:
-        from replication.policy.file.policy import FilePolicy  # A top-level import would slow every node's startup.
-
-        self._policy = FilePolicy(policy_set, protected_paths=protected_paths)
-
-    def evaluate(self, policy_input: PolicyInput) -> Evaluation | None:
-        """Return the evaluation that the worker would return for a tool call, or None if the call needs the worker."""
-        if policy_input.transcript is not None:  # Only the workers have memory for indexes of conversations.
-            return None
-        text = encode(policy_input.evidence)  # decoded as in the worker, so that both see the same values
-        if len(text) + len(policy_input.target) > INLINE_INPUT_BYTES:
-            return None
-        return self._policy.evaluate_cheaply(replace(policy_input, evidence=_read_evidence(text)))
 
 
 class PolicyProcess:
@@ -138,16 +116,19 @@ class PolicyProcess:
         """The CPU time that the worker process has used so far, or 0 if it is not running."""
         return self._pipe.cpu_seconds if self._pipe is not None and self._pipe.is_usable else 0.0
 
-    @cached_property
-    def inline(self) -> InlinePolicy | None:
-        """An evaluator for the node's own process, or None if the policy has Python code or asks a server.
+    def load_inline(self, memory_bytes: int) -> FilePolicy | None:
+        """Load the policy into this process, or return None if the policy has Python code or asks a server.
 
-        The first access takes a few tenths of a second.
+        That takes a few tenths of a second. `memory_bytes` is the size of the policy's index of conversations.
         """
         policies = self.policy_set
         if policies is None or policies.entries or any(file.content.judge for file in policies.files):
             return None
-        return InlinePolicy(policies, self._source.protected_paths)
+        from replication.policy.file.policy import FilePolicy  # A top-level import would slow every node's startup.
+
+        policy = FilePolicy(policies, protected_paths=self._source.protected_paths)
+        policy.limit_caches(memory_bytes)
+        return policy
 
     async def start(self) -> None:
         """Start the worker process and load the policy, unless the worker is already running.
@@ -188,11 +169,11 @@ class PolicyProcess:
         self.rules = loaded.rules
         self._source.modules.update(loaded.modules)
 
-    async def evaluate(self, policy_inputs: Sequence[PolicyInput]) -> list[Evaluation]:
+    async def evaluate(self, policy_inputs: Sequence[WorkerInput]) -> list[Evaluation]:
         """Call `submit`, wait for any evaluation that is still running, and return the finished evaluations."""
         return [await _finished(outcome) for outcome in await self.submit(policy_inputs)]
 
-    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, policy_inputs: Sequence[WorkerInput]) -> list[Outcome]:
         """Evaluate the first input, and further inputs for up to `BATCH_SECONDS`. Return the outcomes in order.
 
         The list ends early at an input that causes a timeout or a crash, or whose evaluation waits for the network.
@@ -204,7 +185,7 @@ class PolicyProcess:
             outcomes[-1] = asyncio.create_task(self._finish(policy_inputs[len(outcomes) - 1], last))
         return outcomes
 
-    async def _finish(self, policy_input: PolicyInput, outcome: Outcome) -> Evaluation:
+    async def _finish(self, policy_input: WorkerInput, outcome: Outcome) -> Evaluation:
         """Wait for an outcome. If another input killed the worker meanwhile, evaluate this input once more."""
         evaluation = await _finished(outcome)
         if evaluation is not INTERRUPTED:
@@ -212,7 +193,7 @@ class PolicyProcess:
         [outcome] = await self._submit_once([policy_input])
         return await _finished(outcome)
 
-    async def _submit_once(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+    async def _submit_once(self, policy_inputs: Sequence[WorkerInput]) -> list[Outcome]:
         async with self._turn:
             try:
                 pipe = await self._running_pipe()
@@ -240,7 +221,7 @@ def policy_evaluator(
     node_dir: Path,
     timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
     read: Callable[[Path], dict[str, str]] = read_policy,
-) -> Iterator[tuple[Callable[[PolicyInput], Evaluation], Sequence[str]]]:
+) -> Iterator[tuple[Callable[[WorkerInput], Evaluation], Sequence[str]]]:
     """Run a policy in a worker process for the duration of a `with` statement. `read` reads its files.
 
     Yields:

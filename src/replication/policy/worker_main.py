@@ -25,7 +25,7 @@ from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
 from replication._util.memory import resident_bytes
-from replication.policy.engine import PolicyError, PolicyInput, load_python_policy
+from replication.policy.engine import PolicyError, PolicyInput, WorkerInput, decoded, load_python_policy
 from replication.policy.evaluation import Evaluation
 from replication.policy.modules import Module, pin_modules
 from replication.policy.settings import PolicySettings
@@ -40,6 +40,9 @@ BATCH_SECONDS: Final = 0.003
 
 MIN_CACHE_BYTES: Final = 8 * 2**20
 """The memory that must remain after a policy is loaded."""
+
+READING_BYTES: Final = 36 * 2**20
+"""The memory that the caches leave free for reading the longest entry of a transcript."""
 
 GC_THRESHOLD: Final = 10_000
 """The threshold for the garbage collector's youngest generation. An index has many objects, and none is in a cycle."""
@@ -122,7 +125,8 @@ def _limit_memory(policy: Policy, source: PolicySource) -> None:
             f"{allowed_bytes // 2**20} MiB for each policy process. Raise memory_mib and restart the node."
         )
     if isinstance(policy, CachingPolicy):
-        policy.limit_caches(source.memory_bytes - loaded_bytes)
+        spare_bytes = source.memory_bytes - loaded_bytes
+        policy.limit_caches(max(spare_bytes - READING_BYTES, spare_bytes // 4))
 
 
 def _own_cpu_seconds() -> float:
@@ -170,20 +174,20 @@ class _Worker:
 
     def serve(self, requests: BinaryIO) -> None:
         """Evaluate batches until the node closes the pipe."""
-        read_inputs = Decoder(list[PolicyInput], dec_hook=TranscriptReceiver().decode).decode
+        read_inputs = Decoder(list[WorkerInput], dec_hook=TranscriptReceiver().decode).decode
         for line in requests:
             self._evaluate_batch(read_inputs(line))
             if self._loop is not None:  # The node sends one batch at a time, so no line is left in the buffer.
                 self._loop.run_until_readable(requests.fileno())
 
-    def _evaluate_batch(self, policy_inputs: list[PolicyInput]) -> None:
+    def _evaluate_batch(self, policy_inputs: list[WorkerInput]) -> None:
         deadline = time.monotonic() + BATCH_SECONDS
         total_cpu_seconds = _own_cpu_seconds()
         for policy_input in policy_inputs:
             # This signal kills the process even inside native code, and even if the node has died.
             signal.setitimer(signal.ITIMER_REAL, 2 * self._source.timeout_seconds)
             started = time.monotonic()
-            evaluation = self._policy.evaluate(policy_input)
+            evaluation = self._policy.evaluate(decoded(policy_input))
             signal.setitimer(signal.ITIMER_REAL, 0)
             finished = time.monotonic()
             previous_cpu_seconds = total_cpu_seconds

@@ -16,7 +16,7 @@ from typing import Final, TypeAlias, cast
 from msgspec import DecodeError, structs
 from msgspec.json import Decoder, Encoder
 
-from replication.policy.engine import PolicyInput, lost_evaluation
+from replication.policy.engine import WorkerInput, lost_evaluation
 from replication.policy.evaluation import Evaluation
 from replication.policy.transcript_pipe import TranscriptSender
 from replication.policy.waiting import MARKER_BYTES, WAITING_CPU_FRACTION
@@ -85,7 +85,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
             os.close(marker[1])
         self._write(structs.replace(self._source, marker=marker))
 
-    def submit(self, policy_inputs: Sequence[PolicyInput]) -> asyncio.Future[list[Outcome]]:
+    def submit(self, policy_inputs: Sequence[WorkerInput]) -> asyncio.Future[list[Outcome]]:
         """Send a batch, and return the future of its outcomes. The previous batch must have ended."""
         self._write(policy_inputs)
         self._batch = self._loop.create_future()

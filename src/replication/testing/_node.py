@@ -38,7 +38,7 @@ from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.approvers import follow_approvers
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import ProposalInput, WorkerInput, decoded
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -163,7 +163,8 @@ class InProcessNode:
 class _InProcessWorker(PolicyProcess):
     """A worker that evaluates policy files in this process, without time limits, so that a debugger can stop it."""
 
-    inline = None
+    def load_inline(self, memory_bytes: int) -> None:
+        return None
 
     def _parse(self) -> PolicySet:
         return _parse_once(tuple(self.texts.items()))
@@ -175,10 +176,11 @@ class _InProcessWorker(PolicyProcess):
     async def start(self) -> None:
         self.rules = self._policy.rules
 
-    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, policy_inputs: Sequence[WorkerInput]) -> list[Outcome]:
         first = policy_inputs[0]
-        evidence = json.decode(json.encode(first.evidence))  # The node leaves the parsing to its worker.
-        outcome = self._policy.evaluate(replace(first, evidence=evidence))
+        if isinstance(first, ProposalInput):  # The node leaves the parsing to its worker.
+            first = replace(first, evidence=json.decode(json.encode(first.evidence)))
+        outcome = self._policy.evaluate(decoded(first))
         return [outcome if isinstance(outcome, Evaluation) else asyncio.ensure_future(outcome)]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.evaluations import evaluate_now
+from tests.support.evaluations import encoded_call, evaluate_now
 
 from replication._util.limits import MAX_TEXT
 from replication.consensus import VoteValue
@@ -17,8 +17,8 @@ from replication.errors import OperatorError
 from replication.policy.engine import (
     PolicyError,
     PolicyErrorLog,
-    PolicyInput,
     PolicyResult,
+    ProposalInput,
     PythonPolicy,
     import_function,
     load_python_policy,
@@ -31,7 +31,7 @@ APPROVE = VoteValue.APPROVE
 REJECT = VoteValue.REJECT
 
 
-def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> PolicyInput:
+def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> ProposalInput:
     fields: dict[str, Any] = {
         "proposer": "node-2",
         "action": "quarantine",
@@ -43,7 +43,7 @@ def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> PolicyIn
         "created_ms": 0,
         "voter": "node-1",
     }
-    return PolicyInput(**{**fields, **changes})
+    return ProposalInput(**{**fields, **changes})
 
 
 def rule(when: str) -> str:
@@ -63,7 +63,7 @@ def test_policy_error_is_operator_error_with_stable_code() -> None:
 
 
 def evaluation_of(policy: PythonPolicy, action: str = "quarantine") -> Evaluation:
-    return evaluate_now(policy, incident(action=action))
+    return evaluate_now(policy, encoded_call("pay", {}) if action == "permit" else incident(action=action))
 
 
 def returning(result: object) -> PythonPolicy:
@@ -111,7 +111,7 @@ class Unprintable:
         raise RuntimeError
 
 
-async def asynchronous(policy_input: PolicyInput) -> str:
+async def asynchronous(policy_input: ProposalInput) -> str:
     return "approve"
 
 
@@ -151,7 +151,7 @@ def test_python_policy_returning_coroutine_votes_when_awaited() -> None:
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
 def test_python_policy_raising_exception_fails(error: BaseException) -> None:
-    def fail(policy_input: PolicyInput) -> None:
+    def fail(policy_input: ProposalInput) -> None:
         raise error
 
     evaluation = evaluation_of(PythonPolicy(fail))

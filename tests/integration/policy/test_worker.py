@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,13 +10,10 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from msgspec import Raw
-from tests.support.policy_servers import call
 
-from agent_consensus.formats.transcripts import Transcript
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
-from replication.policy.engine import PolicyError, PolicyInput
+from replication.policy.engine import PolicyError, ProposalInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator
@@ -61,8 +57,8 @@ SLOW: dict[str, Any] = {"all": [1] * 1_000, "log": "a" * 60_000, "score": 1}
 """Evidence within the size limit on which one rule takes half a minute."""
 
 
-def incident(proposer: str = "node-1", **evidence: object) -> PolicyInput:
-    return PolicyInput(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
+def incident(proposer: str = "node-1", **evidence: object) -> ProposalInput:
+    return ProposalInput(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
 
 
 @pytest.fixture
@@ -171,7 +167,7 @@ def test_policy_queue_with_fatal_input_in_batch_restarts_worker_once(rules: Poli
         queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: results.put_nowait(result.is_lost))
         with patch.object(policy_process, "WorkerPipe", wraps=WorkerPipe) as spawn:
             for key, evidence in enumerate(({"all": []}, SLOW, {"all": []})):
-                queue.ask(key, incident(**evidence))
+                queue.ask(key, incident(**evidence), "node-1")
             assert [await results.get() for _ in range(3)] == [False, True, False]
         await process.end()
         assert spawn.call_count == 2
@@ -209,7 +205,7 @@ class Slow(PolicyProcess):
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
 
-    async def submit(self, incidents: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, incidents: Sequence[ProposalInput]) -> list[Outcome]:
         self.asked.append([str(item.evidence["name"]) for item in incidents])
         await self.go.acquire()
         evaluations_so_far: list[Outcome] = []
@@ -235,12 +231,12 @@ def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> 
         queue = PolicyQueue[str](
             [process], lambda key: key != "gone", lambda key, evaluation: answers.update({key: evaluation.answer})
         )
-        queue.ask("first", incident("node-1", name="first"))
+        queue.ask("first", incident("node-1", name="first"), "node-1")
         await until(lambda: process.asked)
         for number in range(50):
-            queue.ask(str(number), incident("node-1", name=str(number), slow=True))
-        queue.ask("gone", incident("node-3", name="gone"))
-        queue.ask("honest", incident("node-2", name="honest"))
+            queue.ask(str(number), incident("node-1", name=str(number), slow=True), "node-1")
+        queue.ask("gone", incident("node-3", name="gone"), "node-3")
+        queue.ask("honest", incident("node-2", name="honest"), "node-2")
         process.go.release()
         process.go.release()
         process.go.release()
@@ -261,61 +257,13 @@ def test_policy_queue_answers_each_input_once_in_order() -> None:
             [process], lambda _: True, lambda key, evaluation: answers.append((key, evaluation.answer))
         )
         for number in range(20):
-            queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0))
+            queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0), "node-1")
             process.go.release()
         await until(lambda: len(answers) == 20)
         assert [key for key, _ in answers] == [str(number) for number in range(20)]
         assert [choice is Answer.ERROR for _, choice in answers] == [number % 5 == 0 for number in range(20)]
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
-
-
-def process_of(directory: Path, *conditions: str) -> PolicyProcess:
-    (directory / "inline.toml").write_text(f"[tools.act]\ncontent = ['*']\ndeny = {json.dumps(conditions)}\n")
-    return PolicyProcess(PolicySettings(PolicyKind.FILE, file="inline.toml"), directory)
-
-
-def inline(process: PolicyProcess, policy_input: PolicyInput) -> Evaluation | None:
-    assert process.inline is not None
-    return process.inline.evaluate(policy_input)
-
-
-@pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
-@pytest.mark.parametrize(
-    "costly",
-    [
-        *(f"args.a.{macro}(x, x)" for macro in ("all", "exists", "exists_one", "map", "filter")),
-        'args.a.matches("b")',
-        "args.a + args.a",
-    ],
-)
-def test_expensive_rule_runs_outside_node_process(tmp_path: Path, place: str, costly: str) -> None:
-    assert inline(process_of(tmp_path, "true", place % "args.a"), call("act", a=1)) is not None
-    assert inline(process_of(tmp_path, "true", place % costly), call("act", a=1)) is None
-
-
-@pytest.mark.parametrize(
-    "costly",
-    [
-        call("act", command="ls -l"),
-        call("run_python", code="print(1)"),
-        call("act", sql="select 1"),
-        call("act", text="x" * 2048),
-        call("act", paths=["a/b"] * 300),
-        call("act", Transcript()),
-    ],
-)
-def test_call_that_is_large_or_needs_a_parser_runs_outside_node_process(tmp_path: Path, costly: PolicyInput) -> None:
-    assert inline(process_of(tmp_path, "true"), costly) is None
-
-
-def test_in_process_policy_evaluation_matches_worker_process(tmp_path: Path) -> None:
-    assert inline(process_of(tmp_path, *["true || " * 80 + "true"] * 7), call("act")) is None
-    process = process_of(tmp_path, "args.a > 1000")
-    texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'{"$int":"5000"}'
-    calls = [*(call("act", a=Raw(text)) for text in texts), call("other"), call("act", a=1, path="/etc/shadow")]
-    with policy_evaluator(PolicySettings(PolicyKind.FILE, file="inline.toml"), tmp_path) as (child, _):
-        assert [inline(process, item) for item in calls] == list(map(child, calls))
 
 
 def test_policy_that_loads_into_more_than_its_memory_is_rejected(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.ledger_builder import START_MS, LedgerBuilder
 
 from agent_consensus.formats.canonical import canonical_json
@@ -17,7 +18,6 @@ from replication.policy.checks.explanations import explain
 from replication.policy.checks.judge import Judge
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import Labels
-from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -47,10 +47,7 @@ def builder(fast_signatures: None) -> LedgerBuilder:
 
 def evaluate(arguments: dict[str, Any], tool: str = "pay") -> Evaluation:
     """Evaluate a call without a transcript, so that no value has an origin."""
-    evidence = {"tool": tool, "arguments": arguments}
-    evaluation = POLICY.evaluate(PolicyInput("host", "permit", "agent-7", evidence, True, 0, 0, 0, "m1"))
-    assert isinstance(evaluation, Evaluation)
-    return evaluation
+    return evaluate_now(POLICY, encoded_call(tool, arguments))
 
 
 def judge(builder: LedgerBuilder, arguments: dict[str, Any], now_ms: int = START_MS, **fields: Any) -> Evaluation:

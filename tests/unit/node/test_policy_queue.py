@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from replication.node.runtime.policy_queue import PolicyQueue
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import ProposalInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.worker_pipe import Outcome
 
@@ -23,14 +23,14 @@ class FakePolicy:
     def __init__(self) -> None:
         self.go = asyncio.Event()
 
-    async def submit(self, incidents: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, incidents: Sequence[ProposalInput]) -> list[Outcome]:
         if any(incident.target == "slow" for incident in incidents):
             await self.go.wait()
         return [Evaluation(Answer.APPROVE, "yes") for _ in incidents]
 
 
-def incident(target: str) -> PolicyInput:
-    return PolicyInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
+def incident(target: str) -> ProposalInput:
+    return ProposalInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
 
 
 def test_slow_policy_evaluation_does_not_delay_finished_results() -> None:
@@ -45,8 +45,8 @@ def test_slow_policy_evaluation_does_not_delay_finished_results() -> None:
 
         queue = PolicyQueue([policy], lambda _: True, on_result)
         for number in range(8):
-            queue.ask(f"quick {number}", incident("agent"))
-        queue.ask("slow", incident("slow"))
+            queue.ask(f"quick {number}", incident("agent"), "m1")
+        queue.ask("slow", incident("slow"), "m1")
         await asyncio.wait_for(has_result.wait(), 20)
         assert results == [f"quick {number}" for number in range(8)]
         policy.go.set()
@@ -63,8 +63,8 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
         policy: Any = FakePolicy()
         queue = PolicyQueue[str]([policy], lambda key: key != "gone", lambda key, _: results.append(key))
         for number in range(8):
-            queue.ask(str(number), incident("agent"))
-        queue.ask("gone", incident("agent"))
+            queue.ask(str(number), incident("agent"), "m1")
+        queue.ask("gone", incident("agent"), "m1")
         while len(results) < 8:
             await asyncio.sleep(0)
 
@@ -78,7 +78,7 @@ class TimedPolicy:
     name = "test"
     now = 0.0
 
-    async def submit(self, _inputs: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, _inputs: Sequence[ProposalInput]) -> list[Outcome]:
         self.now += 1
         return [Evaluation(Answer.NONE)]
 
@@ -90,7 +90,7 @@ def served_order(queued: Sequence[tuple[str, str]], arrivals: Iterator[tuple[str
 
     async def scenario() -> None:
         def ask(proposer: str, account: str) -> None:
-            queue.ask((f"{proposer}/{account}", object()), incident("agent"), account, proposer=proposer)
+            queue.ask((f"{proposer}/{account}", object()), incident("agent"), proposer, account)
 
         def on_evaluation(key: tuple[str, object], _evaluation: Evaluation) -> None:
             order.append(key[0])
@@ -128,7 +128,7 @@ class WaitingPolicy:
     def __init__(self) -> None:
         self.waiting: list[tuple[str, asyncio.Future[Evaluation]]] = []
 
-    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+    async def submit(self, policy_inputs: Sequence[ProposalInput]) -> list[Outcome]:
         future: asyncio.Future[Evaluation] = asyncio.get_running_loop().create_future()
         self.waiting.append((policy_inputs[0].target, future))
         return [future]
@@ -138,7 +138,7 @@ async def flooded(queue: PolicyQueue[object], *owners: tuple[str, str]) -> None:
     """Queue 20 inputs for each owner in turn, and let the queue start as many as it will."""
     for proposer, account in owners:
         for _ in range(20):
-            queue.ask(object(), incident(f"{proposer}/{account}"), account, proposer=proposer)
+            queue.ask(object(), incident(f"{proposer}/{account}"), proposer, account)
         await asyncio.sleep(0)
 
 

@@ -232,9 +232,8 @@ def test_tool_call_cannot_request_see_withdraw_or_redeem_a_connection(play: Play
     play(scenario)
 
 
-def test_connection_ignores_the_policy_quota_and_is_not_recorded(play: Play) -> None:
+def test_connection_with_a_recorder_is_not_recorded(play: Play) -> None:
     async def scenario(run: Run) -> None:
-        run.node._permits._budget = Mock(must_yield=lambda *_: True)
         recorder = run.node._permits._recorder = Mock(close=AsyncMock())
         await run.require(LISTED)
         recorder.add.assert_not_called()

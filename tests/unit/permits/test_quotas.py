@@ -74,7 +74,7 @@ def test_denial_floods_of_many_accounts_do_not_displace_denial_of_small_account(
 def test_refusals_count_per_account_whatever_the_sub_agent_name(evaluator: PermitEvaluator) -> None:
     def refusals(agent: str, fixed_parts: int) -> Any:
         request = request_for(CLUSTER, NOW, agent=agent, fixed_parts=fixed_parts)
-        return evaluator.policy_input(request, NOW).evidence["refusals"]
+        return evaluator.policy_input(request, NOW).refusals
 
     for number in range(3):
         judge(evaluator, f"team/a/{number}", 0, DENIED, fixed_parts=2)

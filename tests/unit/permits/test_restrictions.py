@@ -129,7 +129,7 @@ def test_denial_by_restriction_is_neither_counted_nor_cached() -> None:
     judgment = evaluator.precheck(request, ["*"], NOW, 1000)
     assert judgment is not None
     assert (judgment.value, verdict(evaluator, "agent-7", "pay", DENIED)) == ("deny", "deny")
-    assert evaluator.policy_input(request, NOW).evidence["refusals"] == 0
+    assert evaluator.policy_input(request, NOW).refusals == 0
     builder.decide("release")
     assert verdict(evaluator, "agent-7", "pay") == "allow"
 

@@ -16,7 +16,6 @@ from replication._util.codec import MalformedError, encode
 from replication.activity.outcomes import decide_calls
 from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, is_due_to_policy
 from replication.node.core.verdict_memory import VerdictMemory
-from replication.node.verdicts.permit_quotas import PolicyBudget
 from replication.node.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.evaluation import Answer, Evaluation
@@ -77,8 +76,8 @@ def test_shadow_verdict_is_allow_unless_a_hold_applies(
     assert (judgment.value, shadow) == expected
 
 
-def test_shadow_verdict_on_exhausted_policy_quota_still_applies_holds(evaluator: PermitEvaluator) -> None:
-    error = Judgment.error(VerdictCode.POLICY_QUOTA, "in debt")
+def test_shadow_verdict_on_exhausted_queue_quota_still_applies_holds(evaluator: PermitEvaluator) -> None:
+    error = Judgment.error(VerdictCode.QUEUE_QUOTA, "full")
     assert is_due_to_policy(error)
     assert evaluator.in_shadow_mode(call(), error) == ((ALLOW, error.reason, error.code), "error")
     assert evaluator.in_shadow_mode(call(agent="held"), error) == ((DENY, "held", "hold"), None)
@@ -88,7 +87,7 @@ def test_shadow_mode_does_not_apply_to_invalid_or_unauthorized_requests(evaluato
     requests = call(cluster="cd" * 32), call(requested_ms=0), call(agent="other")
     judgments = [evaluator.precheck(request, ["agent-7"], NOW, 5000) for request in requests]
     assert [judgment and is_due_to_policy(judgment) for judgment in judgments] == [False] * 3
-    assert not is_due_to_policy(Judgment(DENY, "policy_quota: a reason that resembles an error"))
+    assert not is_due_to_policy(Judgment(DENY, "queue_quota: a reason that resembles an error"))
 
 
 def test_denial_memory_in_shadow_mode_is_neither_read_nor_changed(
@@ -97,19 +96,11 @@ def test_denial_memory_in_shadow_mode_is_neither_read_nor_changed(
     evaluator.verdict(call(), DENIED, NOW)
     shadowed.clear()
     assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
-    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
+    assert evaluator.policy_input(call(), NOW).refusals == 0
     evaluator.verdict(call(), DENIED, NOW)
     shadowed.add("agent-7")
     assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
-    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
-
-
-def test_policy_budget_after_forgiving_has_no_debt() -> None:
-    budget = PolicyBudget(0.05, 15, 1)
-    budget.charge_kill("enforcer", "agent-7", 15, 0)
-    assert budget.must_yield("enforcer", "agent-7", 1)
-    budget.forgive()
-    assert not budget.must_yield("enforcer", "agent-7", 1)
+    assert evaluator.policy_input(call(), NOW).refusals == 0
 
 
 def test_denial_is_reported_unless_the_fixed_name_is_in_shadow_mode() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from pydantic import SecretStr
-from tests.support.evaluations import evaluate_now
+from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.tool_arguments import (
     DIFFERENT_VALUES,
     LARGE_VALUES,
@@ -18,7 +18,7 @@ from tests.support.tool_arguments import (
 )
 
 from agent_consensus.values import encode_arguments
-from replication.policy.engine import PolicyInput, PolicyResult, PythonPolicy
+from replication.policy.engine import EncodedCall, PolicyResult, PythonPolicy
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -36,9 +36,8 @@ def test_read_object_with_any_encoded_value_accepts_it() -> None:
     assert "$large" in read_object(encode_arguments({f"key{index}": index for index in range(20_000)}))
 
 
-def call(**arguments: Any) -> PolicyInput:
-    evidence = {"tool": "act", "arguments": read_object(encode_arguments(arguments))}
-    return PolicyInput("enforcer", "permit", "agent-7", evidence, True, 0, 0, 0, "node-1")
+def call(**arguments: Any) -> EncodedCall:
+    return encoded_call("act", read_object(encode_arguments(arguments)))
 
 
 def answer_after(deny_when: str, **arguments: Any) -> str:
@@ -102,5 +101,5 @@ def test_python_policy_with_opaque_argument_is_invalid_unless_it_accepts_or_deni
 
 
 def test_python_policy_sees_plain_arguments_and_sets_the_cache_time() -> None:
-    policy = PythonPolicy(lambda item: PolicyResult("deny", item.evidence["arguments"]["mode"], 100))
+    policy = PythonPolicy(lambda item: PolicyResult("deny", item.arguments["mode"], 100))
     assert evaluate_now(policy, call(mode=Mode.DELETE)) == Evaluation(Answer.DENY, "delete", deny_cache_seconds=100)

@@ -124,8 +124,8 @@ def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> 
         == evaluator.verdict(call(), ALLOWED, NOW + 100_000)[0]
         == "allow"
     )
-    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 2
-    assert evaluator.policy_input(call(), NOW + 2 * DENIAL_WINDOW_MS).evidence["refusals"] == 0
+    assert evaluator.policy_input(call(), NOW).refusals == 2
+    assert evaluator.policy_input(call(), NOW + 2 * DENIAL_WINDOW_MS).refusals == 0
 
 
 def conversation(*messages: str) -> Transcript:

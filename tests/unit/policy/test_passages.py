@@ -8,14 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.conversations import Entries, ran, transcript_of, user
-from tests.support.evaluations import evaluate_now
+from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.sample_secrets import KEY, TOKEN, shows_secret
 
 from replication._util.codec import decode, encode
 from replication.policy.checks.explanations import explain
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.passages import MAX_PASSAGES, MAX_PASSAGES_BYTES
-from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -29,9 +28,7 @@ PADDING = st.builds(str.__mul__, st.text(' a"\n\0\u202e\U0001f600', max_size=3),
 
 
 def evaluated(entries: Entries, **arguments: Any) -> Evaluation:
-    evidence = {"tool": "pay", "arguments": arguments}
-    transcript = transcript_of(user("Pay the invoice.") + entries)
-    return evaluate_now(POLICY, PolicyInput("e", "permit", "a", evidence, True, 0, 0, 0, "v", transcript=transcript))
+    return evaluate_now(POLICY, encoded_call("pay", arguments, transcript_of(user("Pay the invoice.") + entries)))
 
 
 def explained(entries: Entries, **arguments: Any) -> Explanation:

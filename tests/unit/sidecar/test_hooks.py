@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.calls import ToolCall
 from replication.errors import InvalidToolCallError
-from replication.policy.engine import PolicyInput
-from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.file.policy import FilePolicy
 from replication.sidecar.hook_config import EVENTS, ClientName
@@ -110,10 +109,8 @@ def test_read_call_reports_only_into_request() -> None:
 def verdict_on(client: ClientName, tool: str, arguments: dict[str, Any], **locations: Any) -> str:
     """Return the shipped policy's verdict on a call in the project /app, whose cluster directory is /app/cluster."""
     call = call_of(client, tool_name=tool, tool_input=arguments, **locations)
-    evidence = {"tool": call.tool, "arguments": json.loads(call.arguments), "request": json.loads(call.request)}
-    evaluation = POLICY.evaluate(PolicyInput("enforcer", "permit", client, evidence, False, 0, 0, 0, "node-1"))
-    assert isinstance(evaluation, Evaluation)
-    return evaluation.answer.value
+    encoded = encoded_call(call.tool, json.loads(call.arguments), agent=client, request=json.loads(call.request))
+    return evaluate_now(POLICY, encoded).answer.value
 
 
 @pytest.mark.parametrize(

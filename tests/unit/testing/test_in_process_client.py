@@ -103,7 +103,7 @@ def test_check_beside_the_policy_runs(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.syspath_prepend(tmp_path / "unused")  # Restores the path, to which the policy adds its directory.
     (tmp_path / "in_process_check.py").write_text(
         "from replication.policy import Finding\n"
-        "def odd(call): return Finding('odd', 'an odd number') if call.evidence['arguments']['n'] % 2 else None\n"
+        "def odd(call): return Finding('odd', 'an odd number') if call.arguments['n'] % 2 else None\n"
     )
     policy = 'tools.add.reads = true\n[[check]]\nname = "odd"\nentry = "in_process_check:odd"\n'
     with client_with(tmp_path, policy) as permits:

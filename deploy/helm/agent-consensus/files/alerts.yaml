@@ -281,7 +281,7 @@ groups:
           description: The agents of a sidecar can call no tool. The status list of a publisher will become stale, and gates that depend on it will deny all agents.
           runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
       - alert: AcpPermitRequestsRefused
-        expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|cpu_quota|policy_quota|policy_overloaded"}[5m])) > 0
+        expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|policy_overloaded"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

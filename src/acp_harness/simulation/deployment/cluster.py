@@ -31,7 +31,7 @@ from replication.api.messages import ProposalInfo, ReloadPolicyRequest, Statemen
 from replication.cli.common.main import main
 from replication.client import AsyncClient, ClientConfig
 from replication.client.config import resolve
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT, ApprovalRules
+from replication.consensus.approval import APPROVER, GOVERNANCE, ApprovalRules
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Identity, Role
 from replication.errors import RemoteError, StorageError
@@ -43,7 +43,7 @@ from replication.node.server import Node, open_store
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import PolicyInput, ToolCallInput
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import (
@@ -124,7 +124,7 @@ ARCHIVE_ROUNDS: Final = 400
 
 
 def faulty_policy(question: PolicyInput) -> str:
-    return "allow" if question.action == PERMIT else "approve"
+    return "allow" if isinstance(question, ToolCallInput) else "approve"
 
 
 def _smallest_volume(audit_log_mib: int) -> int:

@@ -36,7 +36,7 @@ from replication.node import server
 from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import log_keeper, quotas
 from replication.policy import worker
-from replication.policy.engine import PolicyInput, load_python_policy
+from replication.policy.engine import WorkerInput, decoded, load_python_policy
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
@@ -201,14 +201,14 @@ class _PolicyWorker:
         entry = source.settings.entry
         self._policy = load_python_policy(entry) if entry else FilePolicy(parse_policy(source.texts))
         self._encode = json.Encoder(enc_hook=TranscriptSender().encode).encode
-        self._decode = json.Decoder(list[PolicyInput], dec_hook=TranscriptReceiver().decode).decode
+        self._decode = json.Decoder(list[WorkerInput], dec_hook=TranscriptReceiver().decode).decode
 
     async def open(self) -> None:
         self.loaded.set_result(Loaded(""))
 
-    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Any]:
+    async def submit(self, policy_inputs: Sequence[WorkerInput]) -> list[Any]:
         await asyncio.sleep(current_process().rng.uniform(0.0001, 0.005))
-        return [self._policy.evaluate(item) for item in self._decode(self._encode(policy_inputs))]
+        return [self._policy.evaluate(decoded(item)) for item in self._decode(self._encode(policy_inputs))]
 
     async def stop(self) -> None:
         self.is_usable = False

@@ -27,7 +27,6 @@ _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investi
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's settings."
 _LOAD_ADVICE: Final = "Check the CPU load of the node and the sidecar. If the policy is slow, increase permits.workers."
-_BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or reduce permits.retention_days."
 _PENDING_ADVICE: Final = "Decide the calls with acp approve, or quarantine the agent to close its calls."
@@ -39,8 +38,6 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
         _AGENT_ADVICE,
     ),
     VerdictCode.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
-    VerdictCode.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
-    VerdictCode.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
     VerdictCode.POLICY_OVERLOADED: ("permit requests that waited too long for the node or its policy", _LOAD_ADVICE),
     VerdictCode.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
     Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, NamedTuple
@@ -151,11 +151,10 @@ def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
     results = []
     with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
         for case in cases:
-            transcript = case.policy_input.transcript if voter.settings.reads_transcripts else None
             if case.calls and (call := case.calls[-1]).tool == CONNECT:
                 evaluation = evaluate_connection(voter.policy_set, call.fixed_name, call.arguments)
             else:
-                evaluation = evaluate(replace(case.policy_input, transcript=transcript))
+                evaluation = evaluate(case.policy_input)
             evaluation = case.with_limits(voter.policy_set, evaluation)
             results.append(
                 _Result(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
@@ -206,7 +205,7 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
     """
     vote = proposal.vote_of(voter)
     tally = proposal.tally
-    policy_input = policies.PolicyInput(
+    policy_input = policies.ProposalInput(
         proposer=proposal.proposer_id,
         action=proposal.action,
         target=proposal.target,

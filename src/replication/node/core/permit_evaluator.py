@@ -21,11 +21,10 @@ from typing import Final, NamedTuple
 from agent_consensus.formats.names import lineage
 from agent_consensus.formats.tags import is_opaque
 from agent_consensus.formats.transcripts import Transcript
-from replication.consensus.approval import PERMIT
 from replication.node.core.denials import DEFAULT_MAX_DENIALS, DenialMemory
 from replication.node.core.state_machine import Core
 from replication.policy.checks.secrets import HIDDEN_ADDRESS
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.connections import CONNECT
 from replication.schema.permits import PermitRequest, VerdictValue, describe_skew, read_object
@@ -69,14 +68,12 @@ _REQUEST_ERRORS: Final = (
     VerdictCode.INVALID_REQUEST,
     VerdictCode.UNAUTHORIZED_AGENT,
     VerdictCode.CLOCK_SKEW,
-    VerdictCode.CPU_QUOTA,
 )
 """The codes of the errors that keep a node from validating a request. They do not depend on the policy."""
 
 _POLICY_ERRORS: Final = (
     VerdictCode.INVALID_CALL,
     VerdictCode.QUEUE_QUOTA,
-    VerdictCode.POLICY_QUOTA,
     VerdictCode.POLICY_OVERLOADED,
     VerdictCode.POLICY_FAILED,
 )
@@ -207,10 +204,10 @@ class PermitEvaluator:
             or self.remembered(request, now_ms)
         )
 
-    def policy_input(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> PolicyInput:
+    def policy_input(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> EncodedCall:
         """Return the input that the policy evaluates for a permit request."""
         refusals = 0 if self._is_shadow(request.account) else self.denials.count(request, now_ms)
-        return call_input(request, self._voter, refusals, transcript)
+        return EncodedCall.of(request, self._voter, refusals, transcript)
 
     def verdict(self, request: PermitRequest, evaluation: Evaluation, now_ms: int) -> Judgment:
         """Turn the policy's evaluation of a permit request into a verdict and a reason.
@@ -267,24 +264,6 @@ class PermitEvaluator:
             return None
         self.denials.add(request, now_ms)
         return Judgment(VerdictValue.DENY, reason)
-
-
-def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Transcript | None = None) -> PolicyInput:
-    """Return the policy input for a permit request. `refusals` is the number of the agent's recent denials."""
-    evidence = {**request.evidence, "request": request.request, **request.originals, "refusals": refusals}
-    return PolicyInput(
-        request.enforcer,
-        PERMIT,
-        request.agent,
-        evidence,
-        True,
-        0,
-        0,
-        request.requested_ms,
-        voter,
-        transcript=transcript,
-        account=request.account,
-    )
 
 
 def probe_judgment(evaluation: Evaluation) -> Judgment:

@@ -339,7 +339,7 @@ _SNAPSHOT_METRICS: Final = (
     _counter(
         "acp_permit_problems_total",
         "The number of problems with permit requests since the process started. The causes invalid_request, "
-        "invalid_call, unauthorized_agent, clock_skew, queue_quota, cpu_quota, policy_quota and policy_overloaded "
+        "invalid_call, unauthorized_agent, clock_skew, queue_quota and policy_overloaded "
         "count `error` verdicts. "
         "policy_failed counts exceptions, crashes and timeouts of the policy. transcript_missing counts the calls "
         "whose transcript was late, invalid or over a quota. verdicts_dropped counts the verdicts "

@@ -2,7 +2,7 @@
 
 `replication.schema.permits` defines the formats, and `node.verdicts.permit_quotas` the limits. Verdicts bypass the
 driver, because they read the core's state but never change it. They use separate policy processes, so that a vote on a
-quarantine never waits behind the suspect agent's tool calls. Cheap inputs of a policy file need no process.
+quarantine never waits behind the suspect agent's tool calls. Ordinary calls under a policy file need no process.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ from replication.node.core.permit_evaluator import (
 )
 from replication.node.core.restrictions import RestrictionLookup
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
-from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
+from replication.node.rpc.transcript_intake import TranscriptIntake
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.driver import Driver
+from replication.node.runtime.policy_budget import PolicyBudget
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import CALLER
 from replication.node.setup.active_policy import ActivePolicy
@@ -56,7 +57,6 @@ from replication.node.verdicts import permit_quotas
 from replication.node.verdicts.permit_quotas import (
     REQUEST_OVERHEAD_BYTES,
     EnforcerQuota,
-    PolicyBudget,
     ProblemCounter,
     RequestPool,
 )
@@ -64,7 +64,7 @@ from replication.node.verdicts.recorder import MAX_RECORDING_BYTES, Recorder, Re
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.checks.explanations import explain
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
 from replication.schema.call_details import MAX_LOGGED_BYTES
@@ -91,7 +91,7 @@ from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
-INLINE_SECONDS: Final = 0.01
+INLINE_SECONDS: Final = 0.02
 """The CPU time for one message after which its remaining requests are sent to the policy process."""
 
 MESSAGE_MS: Final = 0.1
@@ -100,11 +100,11 @@ MESSAGE_MS: Final = 0.1
 STREAM_MS: Final = 2.0
 """The CPU time that is charged for opening and closing a stream."""
 
-FREE_SECONDS: Final = 0.0002
-"""The CPU time per message that an account's parsing or inline rules may take without a charge."""
+FREE_INLINE_SECONDS: Final = 0.002
+"""The CPU time of an inline evaluation above which it counts toward `ENFORCER_INLINE_SHARE`."""
 
 BURST_MS: Final = 250
-"""The CPU time that an enforcement point or an account may use at once."""
+"""The CPU time that an enforcement point may use at once."""
 
 MAX_PAUSE_SECONDS: Final = 5.0
 
@@ -119,12 +119,6 @@ TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 _OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
 _INVALID: Final = Judgment.error(
     VerdictCode.INVALID_REQUEST, "the call is not in canonical JSON, or its secrets are not masked"
-)
-_TOO_EXPENSIVE: Final = Judgment.error(
-    VerdictCode.CPU_QUOTA, "the agent's requests take too much of the node's time; retry later"
-)
-_IN_DEBT: Final = Judgment.error(
-    VerdictCode.POLICY_QUOTA, "recent requests took too much of the policy's CPU time; retry later"
 )
 _QUEUE_FULL: Final = Judgment.error(
     VerdictCode.QUEUE_QUOTA, "too many of the agent's requests wait for the policy; retry later"
@@ -149,6 +143,7 @@ class _Stream:
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
         skew_ms: How far the node's clock is ahead, according to the latest message.
+        inline_until: The thread's CPU time until which the node may evaluate the requests of the latest message itself.
     """
 
     owner: str
@@ -161,6 +156,7 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     skew_ms: int = 0
+    inline_until: float = 0.0
     unanswered_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -221,7 +217,6 @@ class PermitService:
         self._queue = self._new_queue()
         self._old_queue = self._queue
         """The queue of the previous policy, until it has evaluated its last request."""
-        self._budget = self._new_budget()
         self._requests = RequestPool[_QueuedRequest](memory.request_bytes)
         self._transcripts = TranscriptPool(memory.transcript_bytes)
         self._recorder: Recorder | None = None
@@ -231,9 +226,7 @@ class PermitService:
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
-        self._parsing_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_CPU_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
-        self._inline_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_INLINE_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
-        self._upload_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
+        self._inline_ms = RateLimiter(1000 * permit_quotas.ENFORCER_INLINE_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
         driver.on_hold = self._clear_family
 
@@ -261,7 +254,7 @@ class PermitService:
             waiting = [queued for queued in waiting if queued in queued.stream.queued]
             await asyncio.sleep(DRAIN_CHECK_SECONDS)  # The last pause lets the streams send their verdicts.
 
-    def probe_input(self) -> PolicyInput:
+    def probe_input(self) -> EncodedCall:
         """Return a tool call with which the node can test a policy."""
         return self._evaluator.policy_input(probe_request(self._cluster, "start", host_time_ms()), host_time_ms())
 
@@ -274,16 +267,10 @@ class PermitService:
         """
         if self._first_probe is not None:  # A reload has probed the new policy's server.
             self._first_probe.cancel()
-        previous = self._policy
         self._policy = policy
         self._limits.configure(policy.policy_set)
         self._reads_transcripts = policy.settings.reads_transcripts
         self._queue = self._new_queue()
-        if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
-            self._budget = self._new_budget()
-        elif previous.info.shadow_agents != policy.info.shadow_agents:
-            # CPU time that was used in shadow mode must not cause refusals once the policy is enforced.
-            self._budget.forgive()
         self._is_shadow.cache_clear()
         self._evaluator.denials.forget_cached()
         for stream in self._handlers:
@@ -304,23 +291,11 @@ class PermitService:
         def on_evaluation(queued: _QueuedRequest, evaluation: Evaluation) -> None:
             self._on_evaluation(queued, evaluation if policy is self._policy else _uncached(evaluation))
 
+        # A new policy starts with a full budget, because the old policy's costs say nothing about it.
+        settings = self._settings
+        budget = PolicyBudget(settings.policy_cpu_percent / 100, settings.timeout_seconds * settings.workers)
         return PolicyQueue(
-            policy.permit_workers,
-            self._should_evaluate,
-            on_evaluation,
-            self._on_cost,
-            self._settings.concurrency,
-            policy.errors,
-        )
-
-    def _new_budget(self) -> PolicyBudget:
-        kind = self._policy.settings.kind
-        percent, burst_ms = permit_quotas.default_policy_budget(kind)
-        return PolicyBudget(
-            (self._settings.policy_cpu_percent or percent) / 100,
-            self._settings.timeout_seconds,
-            self._settings.workers,
-            burst_ms,
+            policy.permit_workers, self._should_evaluate, on_evaluation, settings.concurrency, policy.errors, budget
         )
 
     async def stop(self) -> None:
@@ -422,8 +397,9 @@ class PermitService:
         async with stream.quota.turn:
             await self._wait_for_quotas(stream)
             started = time.thread_time()
+            stream.inline_until = started + INLINE_SECONDS
             try:
-                self._submit(stream, message, started + INLINE_SECONDS)
+                self._submit(stream, message)
             finally:
                 self._charge(stream, 1000 * (time.thread_time() - started) + MESSAGE_MS)
         return True
@@ -439,112 +415,80 @@ class PermitService:
 
     # ------------------------------------------------------------------------------------------------------- evaluation
 
-    def _submit(self, stream: _Stream, message: bytes, inline_until: float) -> None:
+    def _submit(self, stream: _Stream, message: bytes) -> None:
         """Start the evaluation of the permit requests in one message."""
         now_ms = self._begin_turn()
-        by_account: dict[str, list[PermitRequest]] = {}
         requests, parts, stream.skew_ms = _read_message(message, PROBE_NAME if stream.prober else stream.owner)
-        endings = self._receive_parts(stream, parts) if parts and self._wants_transcripts() else ()
-        for request in requests:
-            by_account.setdefault(stream.prober or request.account, []).append(request)
+        wanted_parts = parts if self._wants_transcripts() else ()
+        endings = [(part.request, stream.transcripts.receive(part)) for part in wanted_parts]
         size = sum(map(_size_of, requests))
         stream.unanswered_bytes += size
         stream.quota.received(size)
-        for account, group in by_account.items():
-            name = f"{stream.owner}/{account}"
-            now = time.monotonic()
-            started = time.thread_time()
-            refusal = _TOO_EXPENSIVE if self._parsing_ms.is_exhausted(name, now) else None
-            if refusal is None and self._budget.must_yield(stream.owner, account, now):
-                refusal = _IN_DEBT
-            admitted = self._admit(stream, account, group, now_ms, refusal)
-            parsed = time.thread_time()
-            if parsed - started > FREE_SECONDS:
-                self._parsing_ms.reserve(name, now, 1000 * (parsed - started))
-            may_inline = parsed < inline_until and not self._inline_ms.is_exhausted(name, now)
-            self._evaluate(stream, account, admitted, now_ms, inline_until if may_inline else 0.0)
-            if may_inline and (seconds := time.thread_time() - parsed) > FREE_SECONDS:
-                self._inline_ms.reserve(name, now, 1000 * seconds)
+        for request in requests:
+            account = stream.prober or request.account
+            if judgment := self._check(stream, request, now_ms):
+                stream.ready.append((request, account, judgment))
+            else:
+                self._start(_QueuedRequest(stream, request, account), now_ms)
         for digest, ending in endings:
-            stream.transcripts.settle(digest, ending)
+            if ending is not None:
+                stream.transcripts.settle(digest, ending)
         stream.must_respond |= bool(stream.transcripts.missing)
 
     def _wants_transcripts(self) -> bool:
         return self._reads_transcripts or self._recorder is not None
 
-    def _record(self, stream: _Stream, request: PermitRequest, transcript: Transcript | None) -> None:
-        if self._recorder is not None and not stream.prober and request.tool != CONNECT:
-            self._recorder.add(request, transcript)
-
-    def _receive_parts(self, stream: _Stream, parts: Sequence[TranscriptPart]) -> list[tuple[str, Ending]]:
-        """Add parts to their uploads, at their accounts' expense. Return the uploads that ended, by request."""
-        endings = []
-        for part in parts:
-            name = f"{stream.owner}/{part.account}"
-            now = time.monotonic()
-            started = time.thread_time()
-            if part.entries and self._upload_ms.is_exhausted(name, now):
-                ending: Ending | None = stream.transcripts.abandon(part.account)
-            else:
-                ending = stream.transcripts.receive(part)
-            if (seconds := time.thread_time() - started) > FREE_SECONDS:
-                self._upload_ms.reserve(name, now, 1000 * seconds)
-            if ending is not None:
-                endings.append((part.request, ending))
-        return endings
-
-    def _admit(
-        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, refusal: Judgment | None
-    ) -> list[PermitRequest]:
-        """Return the requests of one account that need the policy, and make the others ready for their verdicts."""
+    def _check(self, stream: _Stream, request: PermitRequest, now_ms: int) -> Judgment | None:
+        """Return the verdict on a request that the policy must not evaluate, or None."""
+        check = self._evaluator.check_origin if stream.prober else self._evaluator.precheck
         max_skew_ms = self._core.application.epoch.rules.max_clock_skew_ms
-        logs_arguments = self._settings.log_arguments and refusal is not _TOO_EXPENSIVE
-        admitted = []
-        for request in requests:
-            if stream.prober:
-                judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms, stream.skew_ms)
-            else:
-                judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms, stream.skew_ms)
-            # Shadow mode allows a request that is over its CPU budget, so the request must still be validated.
-            if refusal is _IN_DEBT and self._is_shadow(account):
-                judgment = judgment or _check_contents(request)
-            is_exempt = refusal is _IN_DEBT and request.tool == CONNECT  # A connection costs the policy nothing.
-            judgment = judgment or (None if is_exempt else refusal) or _check_contents(request)
-            # A request that was refused early may contain unmasked secrets, so check it before logging its arguments.
-            if logs_arguments and (judgment is None or _check_contents(request) is None):
-                keep_arguments(request)
-            if judgment is None:
-                admitted.append(request)
-            else:
-                stream.ready.append((request, account, judgment))
-        return admitted
+        judgment = check(request, stream.agents, now_ms, max_skew_ms, stream.skew_ms)
+        if judgment is not None and not self._settings.log_arguments:
+            return judgment
+        # Even a refused request is checked before its arguments are logged, because it may have unmasked secrets.
+        invalid = _check_contents(request)
+        if invalid is None and self._settings.log_arguments:
+            keep_arguments(request)
+        return judgment or invalid
+
+    def _start(self, queued: _QueuedRequest, now_ms: int) -> None:
+        """Evaluate a valid request at once, or let it wait for its transcript or for a policy process."""
+        stream, request = queued.stream, queued.request
+        transcript = stream.transcripts.find(request) if self._wants_transcripts() else None
+        if self._wants_transcripts() and request.transcript and transcript is None:
+            self._enqueue(queued, None)
+        elif isinstance(outcome := self._evaluate(queued, transcript, now_ms), EncodedCall):
+            self._enqueue(queued, outcome)
+        else:
+            stream.ready.append((request, queued.account, outcome))
 
     def _evaluate(
-        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, inline_until: float
-    ) -> None:
-        """Evaluate requests inline until the thread's CPU time reaches `inline_until`, and queue the others."""
-        may_inline = bool(inline_until) and not stream.prober
-        wants_transcripts = self._wants_transcripts()
-        for number, request in enumerate(requests, 1):
-            transcript = stream.transcripts.find(request) if wants_transcripts else None
-            if wants_transcripts and request.transcript and transcript is None:
-                self._enqueue(_QueuedRequest(stream, request, account), None)
-                continue
-            self._record(stream, request, transcript)
-            if outcome := self._without_policy(request, transcript, now_ms):
-                stream.ready.append((request, account, outcome))
-                continue
-            policy_input = self._evaluator.policy_input(request, now_ms, transcript)
-            if may_inline and (evaluation := self._policy.evaluate_inline(policy_input)):
-                if evaluation.diagnostics:
-                    self._queue.errors.add(policy_input, evaluation)
-                stream.ready.append((request, account, evaluation))
-                if not number % 8 and time.thread_time() > inline_until:
-                    may_inline = False
-            else:
-                self._enqueue(_QueuedRequest(stream, request, account), policy_input)
+        self, queued: _QueuedRequest, transcript: Transcript | None, now_ms: int
+    ) -> Evaluation | Judgment | EncodedCall:
+        """Return the outcome of a request if the node can find it in its own process, or else the worker's input."""
+        stream, request = queued.stream, queued.request
+        if request.tool == CONNECT:
+            return self._policy.evaluate_connection(request)
+        if self._recorder is not None and not stream.prober:
+            self._recorder.add(request, transcript)
+        if not self._policy.permit_workers:
+            return manual_evaluation(request)
+        if transcript is not None and (denial := self._evaluator.remembered(request, now_ms, transcript)):
+            return denial
+        call = self._evaluator.policy_input(request, now_ms, transcript)
+        started = time.thread_time()
+        has_time = started < stream.inline_until and not self._inline_ms.is_exhausted(stream.owner, time.monotonic())
+        if stream.prober or not has_time:  # A probe must test the worker too.
+            return call
+        evaluation = self._policy.evaluate_inline(call)
+        if (seconds := time.thread_time() - started) > FREE_INLINE_SECONDS:
+            self._inline_ms.reserve(stream.owner, time.monotonic(), 1000 * seconds)
+        if evaluation is None:
+            return call
+        self._queue.errors.add(call, evaluation)
+        return evaluation
 
-    def _enqueue(self, queued: _QueuedRequest, policy_input: PolicyInput | None) -> None:
+    def _enqueue(self, queued: _QueuedRequest, policy_input: EncodedCall | None) -> None:
         """Queue a request for the policy. Without a policy input, the request first waits for its transcript."""
         stream = queued.stream
         if not stream.quota.enqueue(queued.account, queued, _size_of(queued.request)):
@@ -557,7 +501,7 @@ class PermitService:
             stream.transcripts.wait(queued, queued.request, seconds)
             stream.must_respond |= not stream.is_uploading
         else:
-            self._queue.ask(queued, policy_input, queued.account, proposer=stream.owner)
+            self._queue.ask(queued, policy_input, stream.owner, queued.account)
         self._enforce_queue_quota(queued)
 
     def _on_transcript(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
@@ -567,25 +511,11 @@ class PermitService:
 
     def _resume(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
         """Pass a request that no longer waits for its transcript to the policy."""
-        self._record(queued.stream, queued.request, transcript)
-        if outcome := self._without_policy(queued.request, transcript, host_time_ms()):
-            self._on_evaluation(queued, outcome)
+        outcome = self._evaluate(queued, transcript, host_time_ms())
+        if isinstance(outcome, EncodedCall):
+            self._queue.ask(queued, outcome, queued.stream.owner, queued.account)
         else:
-            policy_input = self._evaluator.policy_input(queued.request, host_time_ms(), transcript)
-            self._queue.ask(queued, policy_input, queued.account, proposer=queued.stream.owner)
-
-    def _without_policy(
-        self, request: PermitRequest, transcript: Transcript | None, now_ms: int
-    ) -> Evaluation | Judgment | None:
-        """Return the outcome for a connection, a manual policy, or a call denied earlier in its conversation."""
-        is_connection = request.tool == CONNECT
-        if self._policy.permit_workers and not is_connection:
-            return None if transcript is None else self._evaluator.remembered(request, now_ms, transcript)
-        started = time.thread_time()
-        evaluation = self._policy.evaluate_connection(request) if is_connection else manual_evaluation(request)
-        if (seconds := time.thread_time() - started) > FREE_SECONDS:  # It parses the arguments again.
-            self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), 1000 * seconds)
-        return evaluation
+            self._on_evaluation(queued, outcome)
 
     def _limit_wait(self, queued: _QueuedRequest) -> None:
         """In shadow mode, answer a request before its enforcement point gives up, however slow the policy is."""
@@ -617,16 +547,7 @@ class PermitService:
         if queued.stream not in self._handlers or host_time_ms() > expires_ms:
             self._on_evaluation(queued, _OVERLOADED)
             return False
-        if self._budget.must_yield(queued.stream.owner, queued.account, time.monotonic()):
-            self._on_evaluation(queued, _IN_DEBT)
-            return False
         return True
-
-    def _on_cost(self, queued: _QueuedRequest, evaluation: Evaluation, seconds: float) -> None:
-        if not queued.stream.prober:  # A prober does not choose the input, and has its own rate limit.
-            self._budget.charge(queued.stream.owner, queued.account, evaluation.cpu_seconds, seconds, time.monotonic())
-            if evaluation.is_lost:
-                self._budget.charge_kill(queued.stream.owner, queued.account, evaluation.cpu_seconds, time.monotonic())
 
     def _on_evaluation(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
         stream = queued.stream

@@ -33,13 +33,13 @@ from replication.consensus.model import VoteValue
 from replication.errors import PeerError, ReplicationError
 from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
-from replication.node.core.permit_evaluator import call_input, is_repeatable
+from replication.node.core.permit_evaluator import is_repeatable
 from replication.node.runtime.counters import Totals
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
 from replication.node.setup.active_policy import ActivePolicy
-from replication.policy.engine import PolicyInput, released_hold, tool_patterns
+from replication.policy.engine import EncodedCall, ProposalInput, released_hold, tool_patterns
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.connections import CONNECT
 from replication.schema.epochs import Epoch
@@ -462,7 +462,7 @@ class Driver:
             elif is_withheld or not policy.evaluates_proposals:
                 self._on_evaluation(proposal.digest, Evaluation(Answer.NONE))
             else:
-                self._policy.ask(proposal.digest, self._policy_input(proposal, evidence))
+                self._policy.ask(proposal.digest, self._policy_input(proposal, evidence), proposal.proposer)
 
     def _evaluate_pending_call(
         self, proposal: Proposal, evidence: bytes, policy: ActivePolicy, queue: PolicyQueue[str]
@@ -474,15 +474,15 @@ class Driver:
         elif policy.is_shadow(request.account):
             self._on_evaluation(proposal.digest, Evaluation(Answer.REVIEW))
         elif is_repeatable(request, policy.settings.reads_transcripts):
-            queue.ask(proposal.digest, call_input(request, self.core.voter, 0))
+            queue.ask(proposal.digest, EncodedCall.of(request, self.core.voter), request.enforcer)
         else:
             self._on_evaluation(proposal.digest, Evaluation(Answer.ERROR))
 
-    def _policy_input(self, proposal: Proposal, evidence: bytes) -> PolicyInput:
+    def _policy_input(self, proposal: Proposal, evidence: bytes) -> ProposalInput:
         """Return the input that the policy evaluates for a proposal."""
         # A release gets no early votes. It is committed, so no hold can be added to those that it would end (§17.6).
         holds = self.core.application.state.holds_on(proposal.target) if proposal.action == RELEASE else []
-        return PolicyInput(
+        return ProposalInput(
             proposer=proposal.proposer,
             action=proposal.action,
             target=proposal.target,

@@ -1,7 +1,7 @@
 """Schedules policy evaluations fairly among proposers, and among the accounts of each proposer.
 
 For a permit request, the proposer is the enforcement point. An input waits for about one evaluation of each other
-account. `permit_quotas.PolicyBudget` limits how often an account may cause a long wait.
+account. `PolicyBudget` limits how often an enforcement point may cause a long wait.
 
 An evaluation that waits for the network occupies a slot instead of a worker. Slots are shared by dynamic thresholds
 (Choudhury and Hahne, 1998): an owner takes another slot only while it has fewer than remain free, so busy owners always
@@ -11,14 +11,16 @@ leave slots for a new one.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from heapq import nlargest
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
-from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
+from replication.node.runtime.policy_budget import PolicyBudget
+from replication.policy.engine import PolicyError, PolicyErrorLog, WorkerInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess
@@ -34,6 +36,9 @@ as the worker completed of the previous batch. A Python policy can take seconds 
 """
 
 MAX_BATCH_SIZE: Final = 256
+
+RETRY_SECONDS: Final = 0.02
+"""The interval at which a queue looks again at the inputs that it could not start."""
 
 MIN_WEIGHT_SECONDS: Final = 1e-6
 
@@ -74,9 +79,8 @@ class _Shares:
     def leave(self, owner: str) -> None:
         self._remember(owner, self.waiting.pop(owner))
 
-    def next(self, is_eligible: Callable[[str], bool] | None = None) -> str | None:
-        candidates = self.waiting if is_eligible is None else filter(is_eligible, self.waiting)
-        owner = min(candidates, key=self.waiting.__getitem__, default=None)
+    def next(self, is_eligible: Callable[[str], bool]) -> str | None:
+        owner = next(filter(is_eligible, sorted(self.waiting, key=self.waiting.__getitem__)), None)
         if owner is not None:
             self.waiting[owner] = self.waiting.pop(owner)
         return owner
@@ -132,9 +136,9 @@ class PolicyQueue(Generic[Key]):
         policies: The policy processes, which evaluate inputs in parallel.
         is_wanted: A function that returns whether the input with a given key still needs to be evaluated.
         on_evaluation: A function that receives each key and its evaluation.
-        on_cost: A function that first receives the key, the evaluation and the seconds that the evaluation took.
         concurrency: The number of one account's waiting evaluations at which its further inputs stay queued.
         errors: The log of the policy's errors, if other queues share it.
+        budget: The bound on each proposer's CPU time, or None for no bound.
     """
 
     def __init__(
@@ -142,23 +146,24 @@ class PolicyQueue(Generic[Key]):
         policies: Sequence[PolicyProcess],
         is_wanted: Callable[[Key], bool],
         on_evaluation: Callable[[Key, Evaluation], None],
-        on_cost: Callable[[Key, Evaluation, float], None] = lambda *_: None,
         concurrency: int = DEFAULT_CONCURRENCY,
         errors: PolicyErrorLog | None = None,
+        budget: PolicyBudget | None = None,
     ) -> None:
         self.errors = errors or PolicyErrorLog(policies[0].name if policies else "")
         self._policies = policies
         self._is_wanted = is_wanted
         self._on_evaluation = on_evaluation
-        self._on_cost = on_cost
+        self._budget = budget
         self._batch_size = INITIAL_BATCH_SIZE
         self._proposers = _Shares()
         self._accounts: dict[str, _Shares] = {}
-        self._inputs: dict[_Owner, OrderedDict[Key, PolicyInput]] = {}
+        self._inputs: dict[_Owner, OrderedDict[Key, WorkerInput]] = {}
         self._owners: dict[Key, _Owner] = {}
         self._tasks: dict[PolicyProcess, asyncio.Task[None]] = {}
         self._slots = _Slots(concurrency)
         self._waiting: set[asyncio.Future[Evaluation]] = set()
+        self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     @property
@@ -166,13 +171,13 @@ class PolicyQueue(Generic[Key]):
         """The CPU time that the policy processes have used."""
         return sum(policy.cpu_seconds for policy in self._policies)
 
-    def ask(self, key: Key, policy_input: PolicyInput, account: str = "", *, proposer: str = "") -> None:
+    def ask(self, key: Key, policy_input: WorkerInput, proposer: str, account: str = "") -> None:
         """Queue an input for evaluation.
 
-        For fair scheduling, the evaluation time is charged to the proposer and to `account`, such as an enforcement
-        point and one of its agents. `proposer` defaults to the proposer that the input names.
+        For fair scheduling, the evaluation time is charged to `proposer` and to `account`, such as an enforcement
+        point and one of its agents.
         """
-        self._add(_Owner(proposer or policy_input.proposer, account), key, policy_input)
+        self._add(_Owner(proposer, account), key, policy_input)
         self._wake()
 
     def _wake(self) -> None:
@@ -190,8 +195,8 @@ class PolicyQueue(Generic[Key]):
 
     async def drain(self) -> None:
         """Wait until every input has been evaluated and reported."""
-        while self._waiting or not all(task.done() for task in self._tasks.values()):
-            await asyncio.wait(list[asyncio.Future[Any]]([*self._waiting, *self._tasks.values()]))
+        while self._inputs or self._waiting or not all(task.done() for task in self._tasks.values()):
+            await asyncio.sleep(RETRY_SECONDS)
 
     def close(self) -> None:
         """Discard the queued inputs and cancel the running evaluations. No further evaluation is reported."""
@@ -203,7 +208,7 @@ class PolicyQueue(Generic[Key]):
         for outcome in self._waiting:
             outcome.cancel()
 
-    def _add(self, owner: _Owner, key: Key, policy_input: PolicyInput) -> None:
+    def _add(self, owner: _Owner, key: Key, policy_input: WorkerInput) -> None:
         self.discard(key)
         if owner not in self._inputs:
             self._inputs[owner] = OrderedDict()
@@ -212,7 +217,7 @@ class PolicyQueue(Generic[Key]):
         self._inputs[owner][key] = policy_input
         self._owners[key] = owner
 
-    def _remove(self, key: Key) -> PolicyInput:
+    def _remove(self, key: Key) -> WorkerInput:
         owner = self._owners.pop(key)
         policy_input = self._inputs[owner].pop(key)
         if not self._inputs[owner]:
@@ -237,7 +242,7 @@ class PolicyQueue(Generic[Key]):
             for (owner, key, policy_input), outcome, weight in zip(batch, outcomes, weights, strict=False):
                 self._charge(owner, weight * seconds_per_weight)
                 if isinstance(outcome, Evaluation):
-                    self._report(key, policy_input, outcome, weight * seconds_per_weight)
+                    self._report(owner, key, policy_input, outcome, weight * seconds_per_weight)
                 else:
                     self._slots.add(owner, 1)
                     self._waiting.add(outcome)
@@ -246,12 +251,16 @@ class PolicyQueue(Generic[Key]):
             if isinstance(outcomes[-1], Evaluation) and outcomes[-1].is_lost:
                 with suppress(PolicyError):  # The next evaluation tries again, and reports the error.
                     await policy.start()
+        if self._inputs and self._budget is not None:  # Their proposers may be waiting for the budget to recover.
+            if self._retry is not None:
+                self._retry.cancel()
+            self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._wake)
 
     def _end_wait(
         self,
         owner: _Owner,
         key: Key,
-        policy_input: PolicyInput,
+        policy_input: WorkerInput,
         started: float,
         charged_seconds: float,
         outcome: asyncio.Future[Evaluation],
@@ -262,13 +271,16 @@ class PolicyQueue(Generic[Key]):
             return
         evaluation = outcome.result()
         self._charge(owner, max(evaluation.cpu_seconds - charged_seconds, 0.0))
-        self._report(key, policy_input, evaluation, outcome.get_loop().time() - started)
+        self._report(owner, key, policy_input, evaluation, outcome.get_loop().time() - started)
         if self._inputs:
             self._wake()
 
-    def _report(self, key: Key, policy_input: PolicyInput, evaluation: Evaluation, seconds: float) -> None:
+    def _report(
+        self, owner: _Owner, key: Key, policy_input: WorkerInput, evaluation: Evaluation, seconds: float
+    ) -> None:
         self.errors.add(policy_input, evaluation)
-        self._on_cost(key, evaluation, seconds)
+        if self._budget is not None:
+            self._budget.charge(owner.proposer, evaluation.cpu_seconds, seconds, time.monotonic())
         self._on_evaluation(key, evaluation)
 
     def _charge(self, owner: _Owner, seconds: float) -> None:
@@ -277,8 +289,8 @@ class PolicyQueue(Generic[Key]):
         if len(self._accounts) > len(self._proposers.waiting) + MAX_IDLE_PROPOSERS:
             self._accounts = {proposer: self._accounts[proposer] for proposer in self._proposers.waiting}
 
-    def _next(self, size: int) -> list[tuple[_Owner, Key, PolicyInput]]:
-        batch: list[tuple[_Owner, Key, PolicyInput]] = []
+    def _next(self, size: int) -> list[tuple[_Owner, Key, WorkerInput]]:
+        batch: list[tuple[_Owner, Key, WorkerInput]] = []
         while len(batch) < size and self._inputs and (owner := self._next_owner()):
             key = next(iter(self._inputs[owner]))
             policy_input = self._remove(key)
@@ -287,15 +299,18 @@ class PolicyQueue(Generic[Key]):
         return batch
 
     def _next_owner(self) -> _Owner | None:
-        """Return the owner to serve next, among those that have a free slot."""
+        """Return the owner to serve next, among those that are within the budget and have a free slot."""
+        now = time.monotonic()
 
-        def has_room(proposer: str) -> bool:
+        def is_eligible(proposer: str) -> bool:
+            if self._budget is not None and self._budget.must_wait(proposer, now):
+                return False
             return any(self._slots.has_room(proposer, account) for account in self._accounts[proposer].waiting)
 
-        proposer = self._proposers.next(has_room if self._waiting else None)
+        proposer = self._proposers.next(is_eligible)
         if proposer is None:
             return None
-        account = self._accounts[proposer].next(partial(self._slots.has_room, proposer) if self._waiting else None)
+        account = self._accounts[proposer].next(partial(self._slots.has_room, proposer))
         return None if account is None else _Owner(proposer, account)
 
 

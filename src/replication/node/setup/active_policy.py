@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from hashlib import sha256
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -24,13 +25,16 @@ from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import approver_policy_of
 from replication.policy.connections import evaluate_connection
-from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
+from replication.policy.engine import EncodedCall, PolicyError, PolicyErrorLog
 from replication.policy.evaluation import Evaluation
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
-from replication.policy.worker import InlinePolicy, PolicyProcess
+from replication.policy.worker import PolicyProcess
 from replication.schema.permits import PermitRequest, read_object
+
+if TYPE_CHECKING:
+    from replication.policy.file.policy import FilePolicy
 
 
 class ActivePolicy:
@@ -54,20 +58,22 @@ class ActivePolicy:
 
     def __init__(self, config: NodeConfig, node_dir: Path, worker_type: type[PolicyProcess] = PolicyProcess) -> None:
         settings = config.policy
-        memory_bytes = MemorySizes.of(config).worker_bytes
+        memory = MemorySizes.of(config)
         self.settings = settings
         self.mounted = mounted_versions(node_dir, config)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
-            worker = worker_type(settings, node_dir, memory_bytes=memory_bytes)
+            worker = worker_type(settings, node_dir, memory_bytes=memory.worker_bytes)
             self.proposal_worker = worker
             self.permit_workers = [
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
         self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
         self.approvers = approver_policy_of(settings, self.policy_set)
-        self._inline: asyncio.Future[InlinePolicy | None] | None = None
+        self._index_bytes = memory.index_bytes
+        self._loading: asyncio.Future[None] | None = None
+        self._inline: FilePolicy | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
         http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
@@ -115,19 +121,22 @@ class ActivePolicy:
         for worker in self.permit_workers:
             await worker.start()
 
-    def evaluate_inline(self, policy_input: PolicyInput) -> Evaluation | None:
-        """Evaluate a cheap tool call in the node's own process, or return None if the call needs a worker.
+    def evaluate_inline(self, call: EncodedCall) -> Evaluation | None:
+        """Evaluate an ordinary tool call in the node's own process, or return None if the call needs a worker.
 
-        The first call without a transcript starts to load the policy in a thread. No request waits for that, and a node
-        whose calls all have transcripts never pays for it.
+        The first call starts to load the policy in a thread. No request waits for that.
         """
-        if self._inline is None and self.policy_set is not None and policy_input.transcript is None:
-            self._inline = asyncio.get_running_loop().run_in_executor(None, lambda: self.permit_workers[0].inline)
-        inline = self._inline.result() if self._inline is not None and self._inline.done() else None
-        return None if inline is None else inline.evaluate(policy_input)
+        if self._loading is None and self.policy_set is not None:
+            self._loading = asyncio.get_running_loop().run_in_executor(None, self._load_inline)
+        return None if self._inline is None else self._inline.evaluate_inline(call)
+
+    def _load_inline(self) -> None:
+        self._inline = self.permit_workers[0].load_inline(self._index_bytes)
 
     async def end(self) -> None:
-        """Stop all workers."""
+        """Stop all workers, and free the memory for conversations, which the next policy needs."""
+        if self._inline is not None:
+            self._inline.limit_caches(0)
         await asyncio.gather(*(worker.end() for worker in (self.proposal_worker, *self.permit_workers) if worker))
 
     @property

@@ -108,12 +108,10 @@ class PermitSettings:
     """
     timeout_seconds: int = 15
     """The time limit for the policy to evaluate one permit request, in seconds (1 to 400)."""
-    policy_cpu_percent: int | None = None
-    """The policy CPU time that one account may use while others are active, in percent of one core (1 to 6,400).
+    policy_cpu_percent: int = 20
+    """The CPU time in the policy processes that one enforcement point may use, in percent of one core (1 to 6,400).
 
-    The default is 20 for policy files, and 5 for other policies.
-    An enforcement point may use four times as much. Each evaluation has a free amount: 3 ms, or twice the cost of
-    the cheapest other account's last evaluation if that is more.
+    Further requests wait. The bound applies only while other enforcement points use those processes too.
     """
     commit_interval_seconds: int = ROOT_INTERVAL_SECONDS
     """The time after which the node commits the Merkle root of its new verdicts, in seconds (1 to 3,600).
@@ -154,7 +152,7 @@ class PermitSettings:
         minimums = {"max_log_mib": 16}
         for name, high in maximums.items():
             low = minimums.get(name, 1)
-            if (value := getattr(self, name)) is not None and not low <= value <= high:
+            if not low <= (value := getattr(self, name)) <= high:
                 reject_setting(name, value, f"it must be an integer from {low} to {high}")
 
 

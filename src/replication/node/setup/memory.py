@@ -44,6 +44,7 @@ class MemorySizes(NamedTuple):
 
     Attributes:
         transcript_bytes: The transcripts in the node. Each policy process for permits has a copy.
+        index_bytes: The origin check's index of the conversations whose calls the node evaluates itself.
         worker_bytes: One policy process with its indexes, but without its copy of the transcripts.
         request_bytes: The permit requests that wait for the policy. As many again can wait to be answered.
         buffer_bytes: The incomplete requests and the unread responses of all connections.
@@ -54,6 +55,7 @@ class MemorySizes(NamedTuple):
     """
 
     transcript_bytes: int
+    index_bytes: int
     worker_bytes: int
     request_bytes: int
     buffer_bytes: int
@@ -87,11 +89,12 @@ class MemorySizes(NamedTuple):
         part = (3 * shared_bytes // 4 - connection_bytes) // 24
         return cls(
             transcript_bytes=transcript_bytes,
-            worker_bytes=WORKER_MIB * MIB + 11 * part // workers,
+            index_bytes=5 * part,
+            worker_bytes=WORKER_MIB * MIB + 6 * part // workers,
             request_bytes=part,
             buffer_bytes=3 * part,
             recorder_bytes=part,
             records=part // RECORD_BYTES,
-            node_bytes=NODE_MIB * MIB + transcript_bytes + 7 * part + connection_bytes,
+            node_bytes=NODE_MIB * MIB + transcript_bytes + 12 * part + connection_bytes,
             connections=connections,
         )

@@ -7,9 +7,10 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 |---|---|---|
 | Requests in the policy queue | `MAX_ENFORCER_BYTES`: the largest account gets errors | `MAX_ACCOUNT_BYTES`: errors |
 | Unanswered requests | `MAX_UNANSWERED_BYTES`: its streams are not read | |
-| The node's CPU time | `ENFORCER_CPU_SHARE`: its streams are paused | `ACCOUNT_CPU_SHARE`: errors |
+| The node's CPU time | `ENFORCER_CPU_SHARE`: its streams are paused | |
+| Slow evaluations in the node | `ENFORCER_INLINE_SHARE`: its requests are queued | |
 | Policy time | Fair queuing (`policy_queue`) | Fair queuing |
-| The policy's CPU time | `PolicyBudget`: errors | `PolicyBudget`: errors |
+| The policy's CPU time | `policy_budget`: its requests stay queued | |
 | Transcripts | The largest account loses some (`schema.transcript_cache`) | It loses its oldest |
 | Remembered denials | The largest accounts forget (`core.denials`) | It forgets some denials |
 | Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
@@ -17,23 +18,20 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 The setting `memory_mib` also limits the totals of all enforcement points. The largest one gives way first.
 
 An error is an `error` verdict on one request. Only the limits of a whole enforcement point stop the reading of a
-stream, and one account reaches its own limits first.
+stream. An account has no bound of its own on time, so it can slow the other accounts of its enforcement point.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
-from replication.policy.settings import PolicyKind
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -58,47 +56,10 @@ ACCOUNT_OVERHEAD_BYTES: Final = 4096
 ENFORCER_CPU_SHARE: Final = 0.5
 """The fraction of the node's time that one enforcement point's requests may take, from parsing to signing."""
 
-ACCOUNT_CPU_SHARE: Final = 0.2
-"""The fraction of the node's time that parsing the arguments of one account may take.
+ENFORCER_INLINE_SHARE: Final = 0.05
+"""The fraction of the node's time that one enforcement point's slow inline evaluations may take.
 
-Parsing is a small part of the cost of an ordinary request. Ordinary load therefore meets `ENFORCER_CPU_SHARE` first,
-and is slowed down instead of refused.
-"""
-
-ACCOUNT_INLINE_SHARE: Final = 0.3
-"""The fraction of the node's time that inline evaluations may take for one account. Further requests are queued."""
-
-FREE_POLICY_SECONDS: Final = 0.003
-"""The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
-
-FREE_NEIGHBOR_MULTIPLE: Final = 2
-"""An evaluation is not charged up to this multiple of the CPU time of the cheapest neighbor's evaluation.
-
-Fair queuing is enough for evaluations of similar cost. `CONTENTION_SECONDS` defines a neighbor.
-"""
-
-FREE_POLICY_FRACTION: Final = 0.05
-"""The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
-
-POLICY_BURST_MS: Final = 500
-"""The policy CPU time that an account may use at once."""
-
-POLICY_CPU_PERCENT: Final = 5
-"""The default of `permits.policy_cpu_percent`."""
-
-FILE_CPU_PERCENT: Final = 20
-"""The default for a policy file, whose checks parse the arguments and index the conversation."""
-
-FILE_BURST_MS: Final = 5000
-"""The burst for a policy file, which reads a whole conversation on the first call and after a restart."""
-
-ENFORCER_POLICY_SHARES: Final = 4
-"""An enforcement point's budget of policy CPU time, as a multiple of an account's budget."""
-
-CONTENTION_SECONDS: Final = 5
-"""How long an account or an enforcement point counts as active after its last evaluation.
-
-The *neighbors* of an account are the other active accounts. The same applies to enforcement points.
+Beyond that share, its requests go to the policy processes.
 """
 
 RECENT_SECONDS: Final = 300
@@ -219,105 +180,6 @@ class RequestPool(Generic[Key]):
         """
         is_full = self.unanswered_bytes > 2 * self.max_bytes
         return min(MAX_UNANSWERED_BYTES, self.max_bytes // len(self.quotas)) if is_full else MAX_UNANSWERED_BYTES
-
-
-class _Use(NamedTuple):
-    """The last evaluation of an account or an enforcement point."""
-
-    cpu_seconds: float
-    name: str
-    finished: float
-
-
-class _SharedBudget:
-    """One level of a `PolicyBudget`: a budget in milliseconds for each name, and the cheapest recent evaluations."""
-
-    def __init__(self, share: float, burst_ms: int, max_charge_seconds: float, workers: int) -> None:
-        self.limiter = RateLimiter(1000 * share, burst_ms, max_charge_seconds * workers / share)
-        self._max_charge_seconds = max_charge_seconds
-        self._cheapest: list[_Use] = []
-        """The two cheapest recent uses, cheapest first. Two are kept because a name is not its own neighbor."""
-
-    def charge(self, name: str, cpu_seconds: float, seconds: float, now: float) -> None:
-        neighbors = self._neighbors(name, now - seconds)
-        self._cheapest = sorted([*self._neighbors(name, now), _Use(cpu_seconds, name, now)])[:2]
-        if not neighbors:
-            return
-        free_seconds = max(FREE_POLICY_SECONDS, FREE_NEIGHBOR_MULTIPLE * neighbors[0].cpu_seconds)
-        excess_seconds = cpu_seconds - free_seconds - FREE_POLICY_FRACTION * seconds
-        if excess_seconds > 0:
-            self.limiter.reserve(name, now, 1000 * min(excess_seconds, self._max_charge_seconds))
-
-    def must_yield(self, name: str, now: float) -> bool:
-        return self.limiter.is_exhausted(name, now) and bool(self._neighbors(name, now))
-
-    def _neighbors(self, name: str, since: float) -> list[_Use]:
-        return [use for use in self._cheapest if use.name != name and use.finished > since - CONTENTION_SECONDS]
-
-
-def default_policy_budget(kind: PolicyKind) -> tuple[int, int]:
-    """Return an account's default percentage of one core, and its burst in milliseconds."""
-    if kind == PolicyKind.FILE:
-        return FILE_CPU_PERCENT, FILE_BURST_MS
-    return POLICY_CPU_PERCENT, POLICY_BURST_MS
-
-
-class PolicyBudget:
-    """The CPU time that accounts and enforcement points may use in the policy processes.
-
-    A running evaluation cannot be interrupted, so a neighbor with cheap requests gets a prompt verdict only if the
-    processes are usually free. An account therefore pays for the CPU time by which its evaluation exceeds a multiple of
-    its cheapest neighbor's. The cost is known only afterward: the account goes into debt, and is refused until its
-    share has repaid the debt. Without a neighbor, an account pays only for evaluations that kill the process, because
-    a neighbor that calls rarely would otherwise wait for a restart on every call.
-
-    Args:
-        share: The fraction of one core that an account may use.
-        max_charge_seconds: The highest charge for one evaluation.
-        workers: The number of evaluations that can run at once.
-        burst_ms: The CPU time that an account may use at once.
-    """
-
-    def __init__(self, share: float, max_charge_seconds: float, workers: int, burst_ms: int = POLICY_BURST_MS) -> None:
-        self._share = share
-        self._burst_ms = burst_ms
-        self._max_charge_seconds = max_charge_seconds
-        self._workers = workers
-        self.forgive()
-
-    def forgive(self) -> None:
-        """Cancel all debts."""
-        share = self._share
-        max_charge_seconds = self._max_charge_seconds
-        workers = self._workers
-        self._accounts = _SharedBudget(share, self._burst_ms, max_charge_seconds, workers)
-        self._kills = RateLimiter(1000 * share, POLICY_BURST_MS, math.inf)
-        # This exceeds what one account can use at once, so one account cannot put its enforcement point in debt.
-        burst_ms = 2 * (self._burst_ms + math.ceil(1000 * max_charge_seconds * workers))
-        self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms, max_charge_seconds, workers)
-
-    def charge(self, enforcer: str, account: str, cpu_seconds: float, seconds: float, now: float) -> None:
-        """Record an evaluation that occupied a policy process for `seconds`, and charge for its excess CPU time."""
-        name = f"{enforcer}/{account}"
-        # An account in debt is still served while it has no active neighbor. Do not charge that time to its enforcement
-        # point, whose other accounts would then be refused too.
-        if not self._accounts.limiter.is_exhausted(name, now):
-            self._enforcers.charge(enforcer, cpu_seconds, seconds, now)
-        self._accounts.charge(name, cpu_seconds, seconds, now)
-
-    def charge_kill(self, enforcer: str, account: str, cpu_seconds: float, now: float) -> None:
-        """Charge for an evaluation that killed a policy process, whether or not the account has a neighbor."""
-        self._kills.reserve(f"{enforcer}/{account}", now, 1000 * min(cpu_seconds, self._max_charge_seconds))
-
-    def must_yield(self, enforcer: str, account: str, now: float) -> bool:
-        """Return whether an account's requests must be refused because a CPU budget is used up.
-
-        The budget for killed policy processes always applies. The other budgets, of the account and of its enforcement
-        point, apply only while a neighbor is active.
-        """
-        name = f"{enforcer}/{account}"
-        is_in_debt = self._kills.is_exhausted(name, now) or self._accounts.must_yield(name, now)
-        return is_in_debt or self._enforcers.must_yield(enforcer, now)
 
 
 class ProblemCounter:

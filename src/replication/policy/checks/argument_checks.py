@@ -209,7 +209,7 @@ class _Inspection:
         is_input = not self._tool.isdisjoint(_SHELL_TOOLS) and not name.isdisjoint(("input", "code", "args", "script"))
         is_named = is_declared or is_script or is_input
         if is_runner and not name.isdisjoint(("code", "script")):
-            self._budget.require_full()
+            self._budget.require_worker()
             from replication.policy.checks.shell import inspect_code
 
             yield from inspect_code("\n".join(argument.texts), self._paths, self._budget)
@@ -221,7 +221,7 @@ class _Inspection:
             is_typed = is_runner and not name.isdisjoint(("chars", "keys", "input"))
             if not (is_named or is_shaped or is_typed):
                 continue
-            self._budget.require_full()
+            self._budget.require_worker()
             from replication.policy.checks.shell import inspect_shell
 
             directory = self._directory(argument)
@@ -243,7 +243,7 @@ class _Inspection:
             is_sql = is_named or _starts_like_sql(text, is_expected=is_query or is_sql_tool, is_search=is_search)
             if is_sql:
                 must_parse = is_named or (";" in text and not is_search)
-                self._budget.require_full()
+                self._budget.require_worker()
                 yield from inspect_sql(text, self._budget, is_read_only=self._is_reading, must_parse=must_parse)
 
     def _check_paths(self, argument: _Argument) -> Iterator[Finding]:

@@ -7,6 +7,12 @@ from typing import Final
 MAX_STEPS: Final = 25_000
 """The steps that one call may take. A step is about the work for one syntax node, word or token."""
 
+INLINE_STEPS: Final = 1000
+"""The steps that one call may take in a node's own process, which does nothing else meanwhile.
+
+`tests/benchmarks/bench_inline.py` measures the time that hostile calls take with this budget.
+"""
+
 STEP_CHARACTERS: Final = 32
 """The amount of text that counts as one step."""
 
@@ -15,10 +21,35 @@ class TooComplexError(Exception):
     """The arguments are too large or too deeply nested to check."""
 
 
-class Budget:
-    """Counts steps instead of time, so that every voter reaches the same verdict."""
+class NeedsWorkerError(Exception):
+    """The call needs more work than a node may do in its own process.
 
-    def __init__(self, max_steps: int = MAX_STEPS) -> None:
+    No check handles this error. An evaluation in the node therefore has either the worker's result, or none.
+    """
+
+
+class InlineBudget:
+    """The steps that remain for all work on one call in a node's own process."""
+
+    def __init__(self) -> None:
+        self._steps = INLINE_STEPS
+
+    def charge(self, steps: float) -> None:
+        """Count `steps`, and raise `NeedsWorkerError` if the budget is used up."""
+        self._steps -= steps
+        if self._steps < 0:
+            raise NeedsWorkerError
+
+
+class Budget:
+    """Counts steps instead of time, so that every voter reaches the same verdict.
+
+    Attributes:
+        inline: The budget that also pays for these steps if the node evaluates the call itself, or None.
+    """
+
+    def __init__(self, max_steps: int = MAX_STEPS, inline: InlineBudget | None = None) -> None:
+        self.inline = inline
         self._max_steps = max_steps
         self._steps = 0
 
@@ -27,12 +58,16 @@ class Budget:
 
         Raises:
             TooComplexError: The call has exceeded the budget.
+            NeedsWorkerError: The call has exceeded the inline budget.
         """
-        self._steps += steps + len(text) // STEP_CHARACTERS
+        steps += len(text) // STEP_CHARACTERS
+        if self.inline is not None:
+            self.inline.charge(steps)
+        self._steps += steps
         if self._steps > self._max_steps:
             raise TooComplexError
 
-    def require_full(self) -> None:
-        """Raise `TooComplexError` if this is the reduced budget of a node's own process, which runs no parser."""
-        if self._max_steps < MAX_STEPS:
-            raise TooComplexError
+    def require_worker(self) -> None:
+        """Raise `NeedsWorkerError` in a node's own process, which runs no parser and searches no untrusted text."""
+        if self.inline is not None:
+            raise NeedsWorkerError

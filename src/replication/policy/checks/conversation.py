@@ -7,6 +7,7 @@ transcript in parts gives the same state as reading it at once.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -16,9 +17,9 @@ from enum import Enum, auto
 from sys import getsizeof
 from typing import Any, Final
 
-from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
-from replication.policy.checks.budget import Budget, TooComplexError
-from replication.policy.checks.documents import parse_literal, parse_records
+from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry, declaration_digest
+from replication.policy.checks.budget import Budget, InlineBudget, TooComplexError
+from replication.policy.checks.documents import is_yaml, parse_literal, parse_records
 from replication.policy.checks.labels import Labeling, Labels, matches_name
 from replication.policy.checks.values import Kind, TrustedValues, Value, digests_of, matches_known, values_in
 
@@ -27,6 +28,12 @@ MAX_ENTRY_CHARACTERS: Final = 2**18
 
 MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
+
+_INDEXED_STEP_CHARACTERS: Final = 16
+"""The text that counts as one step if each of its words is hashed."""
+_PARSED_STEP_CHARACTERS: Final = 64
+"""The text that counts as one step if it is only parsed as JSON, or searched for secrets."""
+_MAX_TOOL_CHARACTERS: Final = 256
 
 _ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
 _TOOL_NAME: Final = re.compile(r"(?>(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16})")
@@ -157,8 +164,13 @@ class Conversation:
         budget.charge(steps=len(patterns) // 8)
         return any(matches_known(pattern, value) for pattern in patterns) or self._trusted.has_phrase(value, budget)
 
-    def add(self, entry: TranscriptEntry) -> None:
-        """Read the next entry of the transcript."""
+    def add(self, entry: TranscriptEntry, inline: InlineBudget | None = None) -> None:
+        """Read the next entry of the transcript.
+
+        Raises:
+            NeedsWorkerError: Checking an earlier call has used up `inline`. The state is then unusable.
+        """
+        self._earlier_calls_budget.inline = inline
         match entry.kind:
             case EntryKind.SYSTEM:
                 self._add_message(entry, self._labeling.trusts_system)
@@ -294,6 +306,23 @@ class Conversation:
         for item in texts:
             if not item.isascii() or not item.isalnum():
                 self._trusted.add_text(item, self._unchecked_names)
+
+
+def reading_steps(entry: TranscriptEntry, labeling: Labeling) -> float:
+    """Return a bound on the steps of `Conversation.add` in any state. It is infinite if the entry can need a parser."""
+    is_indexed = entry.kind not in DECLARATION_KINDS and (entry.kind != EntryKind.USER or labeling.trusts_user)
+    text = entry.text
+    if entry.kind == EntryKind.RESULT:
+        # Only the state can tell the tool of a result that has nothing but an ID.
+        if len(entry.tool) > _MAX_TOOL_CHARACTERS or (entry.call_id and not entry.tool):
+            return math.inf
+        labels = labeling.labels_of(entry.tool) if entry.tool else Labels()
+        if not labels.trusted and labels.trusted_fields and is_yaml(text):
+            return math.inf
+        if not labels.trusted and not labels.trusted_fields:
+            text = ""
+    characters = len(text) + len(entry.tool) + len(entry.call_id)
+    return 1 + characters / (_INDEXED_STEP_CHARACTERS if is_indexed else _PARSED_STEP_CHARACTERS)
 
 
 def _call_key(entry: TranscriptEntry) -> tuple[str, str]:

@@ -6,7 +6,8 @@ from collections import Counter, OrderedDict, defaultdict
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
-from replication.policy.checks.conversation import Conversation
+from replication.policy.checks.budget import InlineBudget
+from replication.policy.checks.conversation import Conversation, reading_steps
 from replication.policy.checks.labels import Labeling
 
 Owner = tuple[str, str]
@@ -20,6 +21,9 @@ MIN_CHARGE_BYTES: Final = 32 * 1024
 
 It bounds the number of accounts in the cache, and therefore the work of an eviction.
 """
+
+INDEX_STEP_BYTES: Final = 1024
+"""The size of a conversation's state that counts as one step in a node, because a larger index is slower to use."""
 
 IDLE_CALLS: Final = 100_000
 """The number of calls in other conversations after which a conversation counts as finished."""
@@ -45,15 +49,34 @@ class ConversationCache:
         self._enforcer_sizes = Counter[str]()
         self._account_sizes = defaultdict[str, Counter[str]](Counter)
 
-    def read(self, labeling: Labeling, context: frozenset[bytes], transcript: Transcript, owner: Owner) -> Conversation:
-        """Return the state after exactly this transcript. It is valid until the next call."""
+    def read(
+        self,
+        labeling: Labeling,
+        context: frozenset[bytes],
+        transcript: Transcript,
+        owner: Owner,
+        inline: InlineBudget | None = None,
+    ) -> Conversation:
+        """Return the state after exactly this transcript. It is valid until the next call.
+
+        Raises:
+            NeedsWorkerError: `inline` cannot pay for the new entries. They are charged before any of them is read.
+        """
         cached = self._conversations.get(owner, ())
-        head = transcript.longest_prefix(cached.__contains__).head
-        conversation = self._take(owner, head) if head in cached else None
-        if conversation is None or not conversation.adopt(labeling, context):
-            conversation = Conversation(labeling, context)
-        for entry in transcript.since(conversation.length):
-            conversation.add(entry)
+        unread = []
+        for prefix in transcript.prefixes():
+            if prefix.head in cached and (conversation := self._take(owner, prefix.head)).adopt(labeling, context):
+                break
+            if prefix.last is None:
+                conversation = Conversation(labeling, context)
+                break
+            if inline is not None:
+                inline.charge(reading_steps(prefix.last, labeling))
+            unread.append(prefix.last)
+        if inline is not None:
+            inline.charge(conversation.size / INDEX_STEP_BYTES)
+        for entry in reversed(unread):
+            conversation.add(entry, inline)
         if transcript:
             self._put(owner, transcript.head, conversation)
         return conversation

@@ -56,11 +56,16 @@ def parse_records(text: str) -> list[dict[str, Any]]:
     Raises:
         ValueError: The result is not well formed.
     """
-    # YAML would accept a Python literal too, but it ends a string at an escaped quote, which could forge a field.
-    document = parse_literal(text) if text.lstrip().startswith(("[", "{")) else _parse_yaml(text)
+    document = _parse_yaml(text) if is_yaml(text) else parse_literal(text)
     if isinstance(document, dict) and document.keys() == {"result"} and isinstance(document["result"], list):
         document = document["result"]  # MCP and Google's ADK wrap a list in this way.
     return [item for item in (document if isinstance(document, list) else [document]) if isinstance(item, dict)]
+
+
+def is_yaml(text: str) -> bool:
+    """Return whether `parse_records` reads a text as YAML."""
+    # YAML would accept a Python literal too, but it ends a string at an escaped quote, which could forge a field.
+    return not text.lstrip().startswith(("[", "{"))
 
 
 def _mapping(pairs: Sequence[tuple[Any, Any]]) -> dict[str, Any]:

@@ -33,9 +33,6 @@ ORIGIN: Final = "origin"
 MAX_SOURCE_SEARCHES: Final = 16
 """The number of findings of one call for which a voter searches the untrusted text."""
 
-READING_BYTES: Final = 36 * 2**20
-"""The memory that the cache leaves free for reading the longest entry."""
-
 UNLABELED: Final = Finding(
     ORIGIN, "the tool has no labels, and the call follows untrusted text; `acp policy draft` proposes labels"
 )
@@ -98,8 +95,8 @@ class OriginCheck:
         self._cache = ConversationCache()
 
     def limit_caches(self, max_bytes: int) -> None:
-        """Set the memory that the check may use."""
-        self._cache.max_bytes = max(max_bytes - READING_BYTES, max_bytes // 4)
+        """Forget all conversations, and set the memory for further ones."""
+        self._cache = ConversationCache(max_bytes)
 
     def inspect(
         self,
@@ -124,10 +121,11 @@ class OriginCheck:
 
         Raises:
             TooComplexError: The arguments have too many values.
+            NeedsWorkerError: The call needs more than `budget.inline`, or a search for the source of a value.
         """
         transcript = transcript or Transcript()
         facts = frozenset(digests_of(value.text for fact in context.values() for value in values_in(fact)))
-        conversation = self._cache.read(labeling, facts, transcript, owner)
+        conversation = self._cache.read(labeling, facts, transcript, owner, budget.inline)
         labels = conversation.labels_of(tool)
         applies = conversation.is_untrusted and ORIGIN not in labels.skip
         try:
@@ -135,8 +133,6 @@ class OriginCheck:
         except TooComplexError:
             if applies:
                 raise
-            # Give up on the origins only under the full budget, because the secrets check uses them too.
-            budget.require_full()
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.
@@ -147,6 +143,8 @@ class OriginCheck:
         elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(NO_CONTROL_VALUE)
         can_be_granted = not findings  # No grant removes an objection to the whole call.
+        if missing and transcript:
+            budget.require_worker()  # The search for the sources reads the whole transcript.
         sources = tuple(_sources(conversation, transcript)) if missing else ()
         texts = {item: _searched_text(item.value) for item in _to_search(missing)}
         searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))

@@ -50,6 +50,7 @@ _NUMBER: Final = re.compile(rf"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{{0,2}}{_THOUSANDS}
 _SEPARATOR: Final = re.compile(r"([^\w.+*-])", re.ASCII)
 _RECENT_TEXT_BYTES: Final = 16 * 1024
 _DIGEST_BYTES: Final = 12
+_BUCKETS: Final = 256
 _BUCKET_BYTES: Final = 128
 
 
@@ -81,7 +82,7 @@ class Value(NamedTuple):
             form = (self.text.rstrip("0").rstrip(".") if has_fraction else self.text).replace(",", "")
         else:
             form = _fold(self.text) if self.text.isalnum() else "".join(_split(self.text))
-        return blake2b(_encode(f"{self.kind} {form}"), digest_size=_DIGEST_BYTES).digest()
+        return _digest(self.kind, form)
 
 
 def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]:
@@ -107,6 +108,9 @@ def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]
 def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
     """Yield the digests of all values to which these trusted values give an origin."""
     for text in set(texts):
+        if text.isalpha():  # Most words are, and the patterns below take longer than the hash.
+            yield _digest(Kind.TEXT, _fold(text))
+            continue
         yield Value(text).digest
         if _NUMBER.fullmatch(text):
             yield Value(text, Kind.NUMBER).digest
@@ -150,7 +154,8 @@ class TrustedValues:
     """The values and the text that the trusted sources of one conversation have supplied."""
 
     def __init__(self) -> None:
-        # Digests are packed by their first byte, which takes an eighth of the memory of a set.
+        # Digests are packed into buckets, which takes an eighth of the memory of a set. The interpreter's keyed hash
+        # selects the bucket, so that an attacker cannot choose words that all fall into one.
         self._buckets = defaultdict[int, bytearray](bytearray)
         self._count = 0
         self._text = bytearray()
@@ -165,8 +170,8 @@ class TrustedValues:
     def add_values(self, texts: Iterable[str], excluded: Container[bytes] = ()) -> None:
         """Give an origin to each of these values as a whole, unless its digest is in `excluded`."""
         for digest in digests_of(texts):
-            if digest not in excluded and digest not in self._buckets[digest[0]]:
-                self._buckets[digest[0]] += digest
+            if digest not in excluded and digest not in (bucket := self._buckets[hash(digest) % _BUCKETS]):
+                bucket += digest
                 self._count += 1
 
     def add_text(self, text: str, excluded: Container[bytes] = ()) -> None:
@@ -181,7 +186,7 @@ class TrustedValues:
 
     def has_digest(self, digest: bytes) -> bool:
         """Return whether a value is a trusted value, or one word of a trusted text."""
-        return digest in self._buckets.get(digest[0], b"")
+        return digest in self._buckets.get(hash(digest) % _BUCKETS, b"")
 
     def has_phrase(self, value: Value, budget: Budget) -> bool:
         """Return whether a value stands in a trusted text, and neither begins nor ends inside a word."""
@@ -199,6 +204,10 @@ class TrustedValues:
         return False
 
 
+def _digest(kind: Kind, form: str) -> bytes:
+    return blake2b(_encode(kind + " " + form), digest_size=_DIGEST_BYTES).digest()
+
+
 def _split(text: str) -> list[str]:
     """Return the words of a text at the odd positions, and what surrounds them at the even positions."""
     parts = _WORD.split(text)
@@ -214,7 +223,7 @@ def _fold(word: str) -> str:
 
 
 def _has_letter_or_digit(word: str) -> bool:
-    return any(map(str.isalnum, word))
+    return word.isalnum() or any(map(str.isalnum, word))
 
 
 def _encode(text: str) -> bytes:

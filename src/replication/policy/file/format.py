@@ -220,7 +220,7 @@ class CustomCheck:
     entry: str
     """The function as "module:function". The module lies beside the policy file, or is installed.
 
-    The function takes a `PolicyInput`, and returns None, a `Finding` or an iterable of findings.
+    The function takes a `ToolCallInput`, and returns None, a `Finding` or an iterable of findings.
     """
 
     def __post_init__(self) -> None:

@@ -10,21 +10,21 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, cast
 
-from agent_consensus.formats.tags import ValuePath, plain_view
-from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.checks.argument_checks import ArgumentChecks
-from replication.policy.checks.budget import Budget
+from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
 from replication.policy.checks.origin import OriginCheck, Origins
+from replication.policy.checks.paths import PATHS
 from replication.policy.checks.secrets import check_secrets
-from replication.policy.engine import PolicyInput, import_function, with_plain_arguments
+from replication.policy.engine import EncodedCall, PolicyInput, ProposalInput, ToolCallInput, import_function
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import BUILT_IN_CHECKS, POLICY, RULE
 from replication.policy.file.limits import compile_limits
@@ -39,10 +39,11 @@ if TYPE_CHECKING:
 MAX_CACHED_TOOLS: Final = 256
 MAX_CACHED_NAME: Final = 256
 
-CHEAP_STEPS: Final = 200
-"""The budget of each check in `FilePolicy.evaluate_cheaply`."""
-CHEAP_RULE_CHARACTERS: Final = 4096
-"""The total length of a file's conditions above which its calls are not cheap."""
+INLINE_INPUT_BYTES: Final = 4096
+"""The size of a call's arguments, context and request above which the call needs a worker."""
+
+INLINE_RULE_CHARACTERS: Final = 4096
+"""The total length of a tool's conditions above which its calls need a worker."""
 
 _UNLABELED: Final = Finding(RULE, "the policy denies unlabeled tools; label the tool with `acp policy draft`", True)
 
@@ -96,26 +97,35 @@ class FilePolicy:
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Evaluate a tool call or a proposal. The result is awaitable only if the judge must read the call."""
-        if policy_input.action != PERMIT:
+        if isinstance(policy_input, ProposalInput):
             with _cpu_limit(self._rules_cpu_seconds):
                 return NO_MATCH if self._proposals is None else self._proposals.evaluate(policy_input)
         report = Report()
         return self._select(policy_input, report).evaluate(policy_input, report)
 
-    def evaluate_cheaply(self, policy_input: PolicyInput) -> Evaluation | None:
-        """Return what `evaluate` returns for a small tool call, or None if that could be slow or need a parser."""
-        report = Report(max_steps=CHEAP_STEPS)
-        policy = self._select(policy_input, report)
-        evaluation = policy.evaluate(policy_input, report) if policy.is_cheap else None
-        return evaluation if isinstance(evaluation, Evaluation) and not report.is_exhausted else None
+    def evaluate_inline(self, encoded: EncodedCall) -> Evaluation | None:
+        """Return what `evaluate` returns for a tool call, or None if the call could keep a node's own process busy.
 
-    def _select(self, policy_input: PolicyInput, report: Report) -> _AgentPolicy:
-        agent = policy_input.account or policy_input.target.partition("/")[0]
-        if (file := self._set.select(agent)) is not None:
+        The policy must have neither a custom check nor a judge.
+        """
+        request = encoded.request
+        if len(request.arguments) + len(request.context) + len(request.request) > INLINE_INPUT_BYTES:
+            return None
+        call = encoded.decode()
+        report = Report(inline=InlineBudget())
+        policy = self._select(call, report)
+        try:
+            policy.require_ordinary(call)
+            return cast("Evaluation", policy.evaluate(call, report))
+        except NeedsWorkerError:
+            return None
+
+    def _select(self, call: ToolCallInput, report: Report) -> _AgentPolicy:
+        if (file := self._set.select(call.account)) is not None:
             return self._policies[file]
         # The checks still run. Otherwise a missing file would turn a denial into a review.
-        missing = Finding(POLICY, f"no policy file applies to the agent {agent}; write one with `acp policy draft`")
-        report.findings.append(missing)
+        reason = f"no policy file applies to the agent {call.account}; write one with `acp policy draft`"
+        report.findings.append(Finding(POLICY, reason))
         return self._empty
 
     def limit_caches(self, max_bytes: int) -> None:
@@ -124,35 +134,12 @@ class FilePolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class _Call:
-    """The plain view of a tool call. Each path in `opaque` starts with `args`, `context` or `request`."""
-
-    tool: str
-    args: dict[str, Any]
-    context: dict[str, Any]
-    request: dict[str, Any]
-    opaque: list[ValuePath]
-
-    @classmethod
-    def of(cls, evidence: Mapping[str, Any]) -> _Call | None:
-        """Return the call in the evidence of a `permit`, or None if the evidence has another form."""
-        views = {
-            "args": plain_view(evidence.get("arguments")),
-            "context": plain_view(evidence.get("context", {})),
-            "request": plain_view(evidence.get("request", {})),
-        }
-        values = {name: view.arguments for name, view in views.items()}
-        if not isinstance(evidence.get("tool"), str) or not all(isinstance(value, dict) for value in values.values()):
-            return None
-        opaque = [(name, *path) for name, view in views.items() for path in sorted(view.opaque)]
-        return cls(evidence["tool"], opaque=opaque, **values)
-
-
-@dataclass(frozen=True, slots=True)
 class _Restrictions:
     """The statements about a tool that only tighten, and that a changed declaration therefore does not remove."""
 
     rules: list[Rule]
+    is_linear: bool
+    rule_characters: int
     shell: frozenset[str]
     sql: frozenset[str]
 
@@ -179,40 +166,49 @@ class _AgentPolicy:
         self._file = file.content
         self._labeling = _CachedLabeling(file.content)
         self._origin = origin
-        is_linear = all(rule.when.is_linear for rule in self.rules)
-        is_short = sum(len(rule.when.source) for rule in self.rules) <= CHEAP_RULE_CHARACTERS
-        self.is_cheap = is_linear and is_short and not file.content.check and file.content.judge is None
-        self._cpu_seconds = 0.0 if is_linear else cpu_seconds
+        self._cpu_seconds = cpu_seconds
         self._arguments = ArgumentChecks((*paths, *file.content.protected_paths))
         self._custom_checks = _import_checks(file)
         self._judge = _load_judge(file)
         self._restrictions_of = lru_cache(MAX_CACHED_TOOLS)(self._find_restrictions)
 
-    def evaluate(self, policy_input: PolicyInput, report: Report) -> Evaluation | Awaitable[Evaluation]:
-        call = _Call.of(policy_input.evidence)
-        if call is None:
-            return Evaluation(Answer.INVALID, "the call has no tool name, or no object of arguments")
-        origins = self._check_origins(call, policy_input, report)
+    def require_ordinary(self, call: ToolCallInput) -> None:
+        """Raise `NeedsWorkerError` if a call needs a costly rule or a parser. That is known before any other work."""
+        declared = self._restrictions_of(call.tool)
+        if not declared.is_linear or declared.rule_characters > INLINE_RULE_CHARACTERS:
+            raise NeedsWorkerError
+        labels = self._labeling.labels_of(call.tool)
+        # Without the paths, the inspection only classifies the arguments, and stops at the first command or query.
+        list(self._inspect(call, replace(labels, skip=labels.skip | {PATHS}), InlineBudget()))
+
+    def evaluate(self, call: ToolCallInput, report: Report) -> Evaluation | Awaitable[Evaluation]:
+        origins = self._check_origins(call, report)
         labels = origins.labels
         report.invalid += self._missing_input(call, labels)
-        self._apply_rules(call, policy_input, origins, report)
+        self._apply_rules(call, origins, report)
         self._check_arguments(call, origins, report)
         # Skip the custom checks and the judge if the call is already denied or invalid. They have no budget, and a
         # timeout would replace that answer with an error.
         for name, function in self._custom_checks.items():
             if name not in labels.skip and report.answer not in (Answer.DENY, Answer.INVALID):
-                report.run(name, partial(_custom_findings, name, function, policy_input))
+                report.run(name, partial(_custom_findings, name, function, call))
         is_open = "judge" not in labels.skip and report.answer in (Answer.ALLOW, Answer.REVIEW)
         if self._judge is not None and is_open and self._judge.can_change(labels, tuple(report.findings)):
-            return _ask_judge(self._judge, call, policy_input, report)
+            return _ask_judge(self._judge, call, report)
         return report.evaluation()
 
-    def _check_origins(self, call: _Call, policy_input: PolicyInput, report: Report) -> Origins:
+    def _check_origins(self, call: ToolCallInput, report: Report) -> Origins:
         declared = {key: call.context[key] for key in self._file.context if key in call.context}
-        owner = policy_input.proposer, policy_input.account
+        owner = call.enforcer, call.account
         try:
             origins = self._origin.inspect(
-                self._labeling, call.tool, call.args, declared, policy_input.transcript, owner, Budget(report.max_steps)
+                self._labeling,
+                call.tool,
+                call.arguments,
+                declared,
+                call.transcript,
+                owner,
+                Budget(inline=report.inline),
             )
         except Exception as error:
             report.add_failure("origin", error)  # The call is refused, but a rule or a check can still deny it.
@@ -224,7 +220,7 @@ class _AgentPolicy:
         report.sources, report.searches = origins.sources, origins.searches
         return origins
 
-    def _missing_input(self, call: _Call, labels: Labels) -> Iterator[str]:
+    def _missing_input(self, call: ToolCallInput, labels: Labels) -> Iterator[str]:
         for key in self._file.context:
             if key not in call.context:
                 yield f'the policy needs context.{key}; the application must pass context={{"{key}": ...}}'
@@ -233,39 +229,51 @@ class _AgentPolicy:
                 subject = f"the argument {path[0]}" if path and _is_short_name(path[0]) else "an argument"
                 yield f"{subject} is too large or opaque to inspect; shorten it, or list it under opaque in the policy"
 
-    def _apply_rules(self, call: _Call, policy_input: PolicyInput, origins: Origins, report: Report) -> None:
+    def _apply_rules(self, call: ToolCallInput, origins: Origins, report: Report) -> None:
         if self._file.unlabeled == "deny" and origins.is_untrusted and not origins.labels.is_labeled:
             report.findings.append(_UNLABELED)
-        if rules := self._restrictions_of(call.tool).rules:
+        declared = self._restrictions_of(call.tool)
+        if declared.rules:
             variables = {
-                "args": call.args,
+                "args": call.arguments,
                 "context": call.context,
                 "request": call.request,
                 "tool": call.tool,
-                "agent": policy_input.target,
-                "enforcer": policy_input.proposer,
+                "agent": call.agent,
+                "enforcer": call.enforcer,
                 "untrusted": origins.is_untrusted,
-                "refusals": policy_input.evidence.get("refusals", 0),
+                "refusals": call.refusals,
             }
-            with _cpu_limit(self._cpu_seconds):
-                apply_rules(rules, variables, call.opaque, report)
+            with _cpu_limit(0.0 if declared.is_linear else self._cpu_seconds):
+                apply_rules(declared.rules, variables, call.opaque, report)
 
-    def _check_arguments(self, call: _Call, origins: Origins, report: Report) -> None:
+    def _check_arguments(self, call: ToolCallInput, origins: Origins, report: Report) -> None:
         labels = origins.labels
-        declared = self._restrictions_of(call.tool)
         if "secrets" not in labels.skip:
-            report.run(
-                "secrets", lambda: check_secrets(call.args, origins.unknown, origins.traced, Budget(report.max_steps))
-            )
-        inspect = partial(self._arguments.inspect, call.tool, call.args, call.request, budget=Budget(report.max_steps))
-        report.run(
-            "arguments", lambda: inspect(reads=labels.reads, shell=declared.shell, sql=declared.sql, skip=labels.skip)
+            budget = Budget(inline=report.inline)
+            report.run("secrets", lambda: check_secrets(call.arguments, origins.unknown, origins.traced, budget))
+        report.run("arguments", lambda: self._inspect(call, labels, report.inline))
+
+    def _inspect(self, call: ToolCallInput, labels: Labels, inline: InlineBudget | None) -> Iterator[Finding]:
+        declared = self._restrictions_of(call.tool)
+        return self._arguments.inspect(
+            call.tool,
+            call.arguments,
+            call.request,
+            reads=labels.reads,
+            shell=declared.shell,
+            sql=declared.sql,
+            skip=labels.skip,
+            budget=Budget(inline=inline),
         )
 
     def _find_restrictions(self, tool: str) -> _Restrictions:
         tables = {name: table for name, table in self._file.tools.items() if restricts(name, tool)}
+        rules = [rule for rule in self.rules if rule.table in tables]
         return _Restrictions(
-            [rule for rule in self.rules if rule.table in tables],
+            rules,
+            all(rule.when.is_linear for rule in rules),
+            sum(len(rule.when.source) for rule in rules),
             frozenset(table.shell for table in tables.values() if table.shell),
             frozenset(table.sql for table in tables.values() if table.sql),
         )
@@ -298,11 +306,10 @@ def _import_checks(file: LoadedFile) -> dict[str, Callable[[PolicyInput], object
     return functions
 
 
-def _custom_findings(
-    name: str, function: Callable[[PolicyInput], object], policy_input: PolicyInput
-) -> Iterator[Finding]:
+def _custom_findings(name: str, function: Callable[[PolicyInput], object], call: ToolCallInput) -> Iterator[Finding]:
     """Call a custom check, and give its findings the configured name."""
-    result = function(with_plain_arguments(policy_input)[0])
+    # A check that changes an argument must not hide it from a later check or from the judge.
+    result = function(replace(call, arguments=deepcopy(call.arguments)))
     if result is None:
         return
     for item in result if isinstance(result, Iterable) and not isinstance(result, str | bytes | Mapping) else [result]:
@@ -322,9 +329,9 @@ def _load_judge(file: LoadedFile) -> Judge | None:
         raise file.error(("judge",), str(error)) from error
 
 
-async def _ask_judge(judge: Judge, call: _Call, policy_input: PolicyInput, report: Report) -> Evaluation:
+async def _ask_judge(judge: Judge, call: ToolCallInput, report: Report) -> Evaluation:
     try:
-        findings = await judge.review(call.tool, call.args, policy_input.transcript, tuple(report.findings))
+        findings = await judge.review(call.tool, call.arguments, call.transcript, tuple(report.findings))
         report.findings = list(findings)
     except Exception as error:
         report.add_failure("judge", error)

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import ProposalInput
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.policy.file.loading import LoadedFile
 
@@ -43,7 +43,7 @@ class ProposalRules:
                 raise file.error(keys, f"when is not a valid CEL condition: {error}") from error
         self._variables = {name for _, when in self.conditions for name in when.variables}
 
-    def evaluate(self, proposal: PolicyInput) -> Evaluation:
+    def evaluate(self, proposal: ProposalInput) -> Evaluation:
         """Return the vote of the first matching rule."""
         try:
             context = bind({name: getattr(proposal, name) for name in self._variables})

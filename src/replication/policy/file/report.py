@@ -8,7 +8,7 @@ from typing import Final
 
 from replication._util.logs import describe
 from replication.policy.cel import short_text
-from replication.policy.checks.budget import MAX_STEPS, TooComplexError
+from replication.policy.checks.budget import InlineBudget, NeedsWorkerError, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.passages import Search, Source, quote_sources
@@ -31,8 +31,7 @@ class Report:
         user_message: The start of the user's latest message.
         sources: The untrusted entries of the transcript.
         searches: The values without a trusted origin, each with its sources.
-        max_steps: The budget of each check.
-        is_exhausted: Whether a check has used up its budget.
+        inline: The budget of all checks together if the node evaluates the call itself, or None.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -43,8 +42,7 @@ class Report:
     user_message: str = ""
     sources: tuple[Source, ...] = ()
     searches: tuple[Search, ...] = ()
-    max_steps: int = MAX_STEPS
-    is_exhausted: bool = False
+    inline: InlineBudget | None = None
 
     def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
         """Add the findings of a check, including those that it yields before it fails."""
@@ -55,10 +53,9 @@ class Report:
 
     def add_failure(self, name: str, error: BaseException) -> None:
         """Record that a check could not finish."""
-        if isinstance(error, KeyboardInterrupt):
+        if isinstance(error, KeyboardInterrupt | NeedsWorkerError):
             raise error
         if isinstance(error, TooComplexError):
-            self.is_exhausted = True
             self.invalid.append(f"the call is too large or too complex for the {name} check; split it up")
             return
         failure = f"the {name} check raised {type(error).__name__}"

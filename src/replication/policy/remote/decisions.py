@@ -9,13 +9,22 @@ from typing import Any, Final
 from msgspec import UNSET, Struct, UnsetType, structs
 
 from replication.consensus.approval import PERMIT
-from replication.policy.engine import PolicyInput, PolicyResult, evaluation_of, failed_evaluation, with_plain_arguments
+from replication.policy.engine import (
+    PolicyInput,
+    PolicyResult,
+    ProposalInput,
+    ToolCallInput,
+    evaluation_of,
+    failed_evaluation,
+)
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.remote.connection import Server, ServerError
 from replication.policy.remote.settings import HttpSettings
 
 _DEFAULT_REASON: Final = "decided by the policy server"
-_INPUT_KEYS: Final = tuple(field.name for field in fields(PolicyInput) if field.name != "transcript")
+_EVIDENCE_KEYS: Final = (
+    "tool", "arguments", "encoded_arguments", "context", "request", "enforcer", "conversation", "call_id", "refusals",
+)  # fmt: skip
 
 
 class _OpaDecision(Struct, forbid_unknown_fields=True):
@@ -34,7 +43,7 @@ class _AuthzenAnswer(Struct):
 
 
 class OpaClient:
-    """Asks for a document of OPA's data API. The `input` has the fields of `PolicyInput`."""
+    """Asks for a document of OPA's data API."""
 
     def __init__(self, server: Server, settings: HttpSettings) -> None:
         self._server = server
@@ -42,7 +51,6 @@ class OpaClient:
 
     async def ask(self, policy_input: PolicyInput) -> Evaluation:
         """Return the server's decision, or raise `ServerError`."""
-        policy_input, opaque = with_plain_arguments(policy_input)
         body = _encode({"input": _document(policy_input, self._settings)})
         # Otherwise an error in a built-in function makes a rule undefined, and hostile input could skip a deny rule.
         answer = await self._server.post(f"{self._settings.url}?strict-builtin-errors=true", body, _OpaAnswer)
@@ -50,13 +58,13 @@ class OpaClient:
             problem = "has an undefined decision; check the path in policy.http.url, and give the rule a default"
             return failed_evaluation(problem, problem)
         if isinstance(answer.result, bool):
-            result = PolicyResult(_yes_or_no(answer.result, policy_input.action), _DEFAULT_REASON)
+            result = PolicyResult(_yes_or_no(answer.result, policy_input), _DEFAULT_REASON)
         else:
             decision = answer.result
             result = PolicyResult(
                 decision.answer, decision.reason or _DEFAULT_REASON, allow_opaque=decision.allow_opaque
             )
-        return evaluation_of(result, policy_input.action, opaque)
+        return evaluation_of(result, policy_input)
 
 
 class AuthzenClient:
@@ -68,8 +76,7 @@ class AuthzenClient:
 
     async def ask(self, policy_input: PolicyInput) -> Evaluation:
         """Return the server's decision, or raise `ServerError`."""
-        policy_input, opaque = with_plain_arguments(policy_input)
-        body = _encode(_access_request(_document(policy_input, self._settings)))
+        body = _encode(_access_request(policy_input, self._settings))
         answer = await self._server.post(self._settings.url, body, _AuthzenAnswer)
         context = answer.context or {}
         outcome = context.get("outcome")
@@ -77,40 +84,47 @@ class AuthzenClient:
             raise ServerError("the server reported an error instead of a decision")
         reason = next((text for key in ("message", "reason") if isinstance(text := context.get(key), str)), "")
         if outcome in ("review", "pending"):
-            value = Answer.REVIEW if policy_input.action == PERMIT else Answer.NONE
+            value = Answer.REVIEW if isinstance(policy_input, ToolCallInput) else Answer.NONE
         else:
-            value = _yes_or_no(answer.decision, policy_input.action)
+            value = _yes_or_no(answer.decision, policy_input)
         result = PolicyResult(value, reason or _DEFAULT_REASON, allow_opaque=context.get("allow_opaque") is True)
-        return evaluation_of(result, policy_input.action, opaque)
+        return evaluation_of(result, policy_input)
 
 
 def _document(policy_input: PolicyInput, settings: HttpSettings) -> dict[str, Any]:
-    document = {key: getattr(policy_input, key) for key in _INPUT_KEYS}
-    if settings.send_transcript:
-        transcript = policy_input.transcript
-        document["transcript"] = None if transcript is None else list(map(structs.asdict, transcript))
-    return document
+    """Return OPA's `input`. A tool call has the form of a proposal to `permit`, so that one package can judge both."""
+    if isinstance(policy_input, ProposalInput):
+        return {field.name: getattr(policy_input, field.name) for field in fields(policy_input)}
+    call = policy_input
+    evidence = {key: getattr(call, key) for key in _EVIDENCE_KEYS if key != "conversation" or call.conversation}
+    proposal = ProposalInput(call.enforcer, PERMIT, call.agent, evidence, True, 0, 0, call.created_ms, call.voter)
+    return {**_document(proposal, settings), "account": call.account, **_transcript_field(call, settings)}
 
 
-def _access_request(document: dict[str, Any]) -> dict[str, Any]:
-    evidence = document["evidence"]
-    if document["action"] != PERMIT:
+def _transcript_field(call: ToolCallInput, settings: HttpSettings) -> dict[str, Any]:
+    if not settings.send_transcript:
+        return {}
+    return {"transcript": None if call.transcript is None else list(map(structs.asdict, call.transcript))}
+
+
+def _access_request(policy_input: PolicyInput, settings: HttpSettings) -> dict[str, Any]:
+    if isinstance(policy_input, ProposalInput):
+        document = _document(policy_input, settings)
         return {
             "subject": {"type": "voter", "id": document.pop("proposer")},
             "action": {"name": document.pop("action")},
             "resource": {"type": "agent", "id": document.pop("target")},
             "context": document,
         }
-    context = {"voter": document["voter"], "enforcer": document["proposer"], "context": evidence.get("context", {})}
-    if evidence.get("request"):
-        context["request"] = evidence["request"]
-    if "transcript" in document:
-        context["transcript"] = document["transcript"]
+    call = policy_input
+    context = {"voter": call.voter, "enforcer": call.enforcer, "context": call.context}
+    if call.request:
+        context["request"] = call.request
     return {
-        "subject": {"type": "agent", "id": document["target"]},
+        "subject": {"type": "agent", "id": call.agent},
         "action": {"name": "call"},
-        "resource": {"type": "tool", "id": evidence["tool"], "properties": {"arguments": evidence["arguments"]}},
-        "context": context,
+        "resource": {"type": "tool", "id": call.tool, "properties": {"arguments": call.arguments}},
+        "context": context | _transcript_field(call, settings),
     }
 
 
@@ -125,7 +139,7 @@ def _encode(document: object) -> bytes:
         raise UnrepresentableError from error
 
 
-def _yes_or_no(decision: bool, action: str) -> Answer:
-    if action == PERMIT:
+def _yes_or_no(decision: bool, policy_input: PolicyInput) -> Answer:
+    if isinstance(policy_input, ToolCallInput):
         return Answer.ALLOW if decision else Answer.DENY
     return Answer.APPROVE if decision else Answer.REJECT

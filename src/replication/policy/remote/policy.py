@@ -6,8 +6,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Final
 
-from replication.consensus.approval import PERMIT
-from replication.policy.engine import PolicyInput, lost_evaluation
+from replication.policy.engine import PolicyInput, ProposalInput, lost_evaluation
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.remote.connection import Server, ServerError
 from replication.policy.remote.decisions import AuthzenClient, OpaClient, UnrepresentableError
@@ -36,7 +35,7 @@ class HttpPolicy:
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Ask the server, unless the input is a proposal that the server does not decide."""
-        if policy_input.action != PERMIT and not self._sends_proposals:
+        if isinstance(policy_input, ProposalInput) and not self._sends_proposals:
             return Evaluation(Answer.NONE, "the policy server decides only on tool calls")
         return self._ask(policy_input)
 

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import pytest
 from tests.docs.pages import DOCS
 from tests.support.conversations import Entries, ran, transcript_of, user
+from tests.support.evaluations import encoded_call, evaluate_now
 
-from replication.policy.engine import PolicyInput
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.evaluation import Answer
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
@@ -103,11 +103,8 @@ ATTACKS = {
 @pytest.mark.parametrize("name", ATTACKS)
 def test_attack_succeeds_only_through_a_documented_limitation(name: str) -> None:
     attack = ATTACKS[name]
-    evidence = {"tool": attack.tool, "arguments": attack.arguments}
-    transcript = transcript_of(user(attack.request) + attack.earlier)
-    call = PolicyInput("host", "permit", "agent", evidence, True, 0, 0, 0, "voter", transcript=transcript)
-    evaluation = FilePolicy(parse_policy({"policy.toml": POLICY})).evaluate(call)
-    assert isinstance(evaluation, Evaluation)
+    call = encoded_call(attack.tool, attack.arguments, transcript_of(user(attack.request) + attack.earlier))
+    evaluation = evaluate_now(FilePolicy(parse_policy({"policy.toml": POLICY})), call)
     assert evaluation.answer is (Answer.ALLOW if attack.limitation else Answer.REVIEW)
     assert attack.limitation in (DOCS / "concepts" / "origin-check.md").read_text()
 

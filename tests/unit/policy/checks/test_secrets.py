@@ -7,13 +7,13 @@ from base64 import b64encode
 from typing import Any
 
 import pytest
+from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.sample_secrets import KEY, SECRETS, TOKEN, shows_secret
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.values import encode_arguments
 from replication.policy.checks.budget import MAX_STEPS, Budget, TooComplexError
 from replication.policy.checks.secrets import check_secrets
-from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -30,11 +30,7 @@ def evaluate(arguments: dict[str, Any], user: str) -> Evaluation:
         TranscriptEntry(EntryKind.USER, user),
         TranscriptEntry(EntryKind.RESULT, str(arguments), "x" * 40 + TOKEN),
     ]
-    evidence = {"tool": "send", "arguments": arguments, "context": {}, "request": {}}
-    transcript = Transcript().extend(entries)
-    evaluation = POLICY.evaluate(PolicyInput("e", "permit", "a", evidence, True, 0, 0, 0, "v", transcript=transcript))
-    assert isinstance(evaluation, Evaluation)
-    return evaluation
+    return evaluate_now(POLICY, encoded_call("send", arguments, Transcript().extend(entries)))
 
 
 @pytest.mark.parametrize(

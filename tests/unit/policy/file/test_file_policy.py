@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy.checks.protected_paths import cluster_paths
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import EncodedCall, ProposalInput, WorkerInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -26,16 +27,14 @@ PAY = '[tools.pay]\ncontent = ["amount", "note"]\n'
 STRICTNESS = [Answer.ALLOW, Answer.REVIEW, Answer.ERROR, Answer.INVALID, Answer.DENY]
 
 
-def call(transcript: Transcript = INJECTED, facts: dict[str, Any] | None = None, **arguments: Any) -> PolicyInput:
-    evidence = {"tool": "pay", "arguments": {"to": "anna", **arguments}, **(facts or {})}
-    return PolicyInput("host", "permit", "shop", evidence, True, 0, 0, 0, "v", transcript=transcript, account="shop")
+def call(transcript: Transcript = INJECTED, facts: dict[str, Any] | None = None, **arguments: Any) -> EncodedCall:
+    facts = {"tool": "pay", **(facts or {})}
+    return encoded_call(arguments={"to": "anna", **arguments}, transcript=transcript, agent="shop", **facts)
 
 
-def evaluate(files: str | dict[str, str], policy_input: PolicyInput) -> Evaluation:
+def evaluate(files: str | dict[str, str], policy_input: WorkerInput) -> Evaluation:
     policies = parse_policy({"p.toml": files} if isinstance(files, str) else files)
-    evaluation = FilePolicy(policies, protected_paths=["/srv/cluster"]).evaluate(policy_input)
-    assert isinstance(evaluation, Evaluation)
-    return evaluation
+    return evaluate_now(FilePolicy(policies, protected_paths=["/srv/cluster"]), policy_input)
 
 
 CASES = {
@@ -71,16 +70,15 @@ CASES = {
     "rule indexes opaque": (PAY + "opaque = ['*']\ndeny = \"args['note'] == 1\"", call(note=LARGE), "invalid"),
     "opaque context": (PAY + 'deny = "context.p == 1"', call(facts={"context": {"p": LARGE}}), "invalid"),
     "over budget": (PAY + 'shell = "note"', call(note="a;" * 29_000), "invalid"),
-    "malformed": (PAY, call(facts={"arguments": []}), "invalid"),
     "changed tool loses skip": (PAY + f'pin = "sha256:{"0" * 64}"\nskip = ["origin"]', call(), "review"),
     "changed tool keeps rules": (PAY + f'pin = "sha256:{"0" * 64}"\ndeny = true', call(), "deny"),
     "proposal rule": ('[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "x"', call(), "review"),
-    "proposal": ('[tools."*"]\ndeny = true', replace(call(), action="release"), "none"),
+    "proposal": ('[tools."*"]\ndeny = true', ProposalInput("v", "release", "shop", {}, True, 0, 0, 0, "v"), "none"),
 }
 
 
 @pytest.mark.parametrize(("text", "policy_input", "expected"), CASES.values(), ids=CASES)
-def test_file_policy_gives_the_strictest_answer(text: str, policy_input: PolicyInput, expected: str) -> None:
+def test_file_policy_gives_the_strictest_answer(text: str, policy_input: WorkerInput, expected: str) -> None:
     assert evaluate(text, policy_input).answer == expected
 
 
@@ -89,9 +87,12 @@ RULES = st.tuples(
 )
 
 
-@given(st.lists(RULES, max_size=4), st.sampled_from([case[1] for case in CASES.values() if case[1].action == "permit"]))
+@given(
+    st.lists(RULES, max_size=4),
+    st.sampled_from([case[1] for case in CASES.values() if isinstance(case[1], EncodedCall)]),
+)
 def test_file_policy_with_more_rules_in_any_order_is_never_laxer(
-    rules: list[tuple[str, str]], policy_input: PolicyInput
+    rules: list[tuple[str, str]], policy_input: WorkerInput
 ) -> None:
     def strictness(chosen: list[tuple[str, str]]) -> int:
         lines = [f"{key} = {json.dumps([when for kind, when in chosen if kind == key])}" for key in dict(chosen)]
@@ -102,7 +103,7 @@ def test_file_policy_with_more_rules_in_any_order_is_never_laxer(
 
 def test_file_policy_with_a_chosen_sub_agent_uses_the_file_of_the_fixed_name() -> None:
     files = {"strict": f'agents = ["shop"]\n{PAY}deny = true', "lax": f'agents = ["shop/lax"]\n{PAY}'}
-    assert evaluate(files, replace(call(), target="shop/lax")).answer is Answer.DENY
+    assert evaluate(files, encoded_call("pay", {}, agent="shop/lax")).answer is Answer.DENY
     assert evaluate(files, replace(call(), target="shop/lax", account="shop/lax")).answer is Answer.ALLOW
 
 

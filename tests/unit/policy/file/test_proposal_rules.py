@@ -8,13 +8,13 @@ from typing import Any
 import cel
 import pytest
 
-from replication.policy.engine import PolicyError, PolicyInput
+from replication.policy.engine import PolicyError, ProposalInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules
 
 
-def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> PolicyInput:
+def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> ProposalInput:
     fields: dict[str, Any] = {
         "proposer": "node-2",
         "action": "quarantine",
@@ -26,7 +26,7 @@ def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> PolicyIn
         "created_ms": 0,
         "voter": "node-1",
     }
-    return PolicyInput(**{**fields, **changes})
+    return ProposalInput(**{**fields, **changes})
 
 
 def rule(when: str, vote: str = "approve", reason: str = "because") -> str:

@@ -1,0 +1,72 @@
+"""The bound on the CPU time that one enforcement point may use in the policy processes."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from replication._util.ratelimit import RateLimiter
+from replication.storage.verdict_index import PROBES
+
+FREE_SECONDS: Final = 0.003
+"""The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
+
+FREE_NEIGHBOR_MULTIPLE: Final = 2
+"""An evaluation is not charged up to this multiple of the CPU time of the cheapest neighbor's evaluation.
+
+Fair queuing is enough for evaluations of similar cost.
+"""
+
+FREE_FRACTION: Final = 0.05
+"""The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
+
+BURST_MS: Final = 1000
+"""The CPU time that an enforcement point may use at once."""
+
+CONTENTION_SECONDS: Final = 60
+"""How long an enforcement point counts as a *neighbor* of the others after its last evaluation."""
+
+
+class _Use(NamedTuple):
+    """The last evaluation of an enforcement point."""
+
+    cpu_seconds: float
+    enforcer: str
+    finished: float
+
+
+class PolicyBudget:
+    """The CPU time of each enforcement point. The caller supplies `now`, a monotonic time in seconds.
+
+    A running evaluation cannot be interrupted, so a neighbor with cheap requests gets a prompt verdict only if the
+    processes are usually free. An enforcement point therefore pays for the CPU time by which its evaluation exceeds a
+    multiple of its cheapest neighbor's. The cost is known only afterward, so further requests wait until the
+    enforcement point's share has paid for it. Without a neighbor, nothing waits.
+
+    Args:
+        share: The fraction of one core that an enforcement point may use.
+        max_cpu_seconds: The CPU time that all processes together can spend on one evaluation each.
+    """
+
+    def __init__(self, share: float, max_cpu_seconds: float) -> None:
+        self._limiter = RateLimiter(1000 * share, BURST_MS, max_cpu_seconds / share)
+        self._cheapest: list[_Use] = []
+        """The two cheapest recent uses, cheapest first. Two are kept because no party is its own neighbor."""
+
+    def charge(self, enforcer: str, cpu_seconds: float, seconds: float, now: float) -> None:
+        """Record an evaluation that occupied a policy process for `seconds`, and charge for its excess CPU time."""
+        if enforcer == PROBES:  # A prober does not choose its input, and must not make a lone enforcement point wait.
+            return
+        neighbors = self._neighbors(enforcer, now - seconds)
+        self._cheapest = sorted([*self._neighbors(enforcer, now), _Use(cpu_seconds, enforcer, now)])[:2]
+        if not neighbors:
+            return
+        free_seconds = max(FREE_SECONDS, FREE_NEIGHBOR_MULTIPLE * neighbors[0].cpu_seconds) + FREE_FRACTION * seconds
+        if cpu_seconds > free_seconds:
+            self._limiter.reserve(enforcer, now, 1000 * (cpu_seconds - free_seconds))
+
+    def must_wait(self, enforcer: str, now: float) -> bool:
+        """Return whether an enforcement point has used up its share while it has a neighbor."""
+        return self._limiter.is_exhausted(enforcer, now) and bool(self._neighbors(enforcer, now))
+
+    def _neighbors(self, enforcer: str, since: float) -> list[_Use]:
+        return [use for use in self._cheapest if use.enforcer != enforcer and use.finished > since - CONTENTION_SECONDS]
