@@ -111,7 +111,7 @@ class Unprintable:
         raise RuntimeError
 
 
-async def asynchronous(policy_input: ProposalInput) -> str:
+async def asynchronous(policy_input: object) -> str:
     return "approve"
 
 
@@ -151,7 +151,7 @@ def test_python_policy_returning_coroutine_votes_when_awaited() -> None:
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
 def test_python_policy_raising_exception_fails(error: BaseException) -> None:
-    def fail(policy_input: ProposalInput) -> None:
+    def fail(policy_input: object) -> None:
         raise error
 
     evaluation = evaluation_of(PythonPolicy(fail))

@@ -205,7 +205,7 @@ class Slow(PolicyProcess):
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
 
-    async def submit(self, incidents: Sequence[ProposalInput]) -> list[Outcome]:
+    async def submit(self, incidents: Sequence[Any]) -> list[Outcome]:
         self.asked.append([str(item.evidence["name"]) for item in incidents])
         await self.go.acquire()
         evaluations_so_far: list[Outcome] = []

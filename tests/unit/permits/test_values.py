@@ -18,7 +18,7 @@ from tests.support.tool_arguments import (
 )
 
 from agent_consensus.values import encode_arguments
-from replication.policy.engine import EncodedCall, PolicyResult, PythonPolicy
+from replication.policy.engine import EncodedCall, PolicyResult, ProposalInput, PythonPolicy, ToolCallInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -101,5 +101,11 @@ def test_python_policy_with_opaque_argument_is_invalid_unless_it_accepts_or_deni
 
 
 def test_python_policy_sees_plain_arguments_and_sets_the_cache_time() -> None:
-    policy = PythonPolicy(lambda item: PolicyResult("deny", item.arguments["mode"], 100))
-    assert evaluate_now(policy, call(mode=Mode.DELETE)) == Evaluation(Answer.DENY, "delete", deny_cache_seconds=100)
+    def decide(item: ToolCallInput | ProposalInput) -> PolicyResult:
+        assert isinstance(item, ToolCallInput)
+        assert item.encoded_arguments["mode"] != "delete"
+        return PolicyResult("deny", item.arguments["mode"], 100)
+
+    assert evaluate_now(PythonPolicy(decide), call(mode=Mode.DELETE)) == Evaluation(
+        Answer.DENY, "delete", deny_cache_seconds=100
+    )

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from replication.evaluation.cases import Case, cases_in
+from replication.policy import ProposalInput
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.schema.voting_rules import ClusterRules
@@ -28,6 +29,7 @@ def test_example_policy_with_its_tests_passes_and_uses_every_rule(node: str) -> 
     rules, cases = load(node)
     unused = {location for location, _ in rules.conditions}
     for case in cases:
+        assert isinstance(case.policy_input, ProposalInput)
         evaluation = rules.evaluate(case.policy_input)
         assert evaluation.answer == case.expected, case.name
         assert all(diagnostic.missing for diagnostic in evaluation.diagnostics) or "broken" in case.name
@@ -41,6 +43,7 @@ def test_example_policies_tolerate_malformed_list_element() -> None:
     strange: Any
     for rules, cases in map(load, NODES):
         for proposal in (case.policy_input for case in cases):
+            assert isinstance(proposal, ProposalInput)
             matched = rules.evaluate(proposal)
             source = "".join(when.source for location, when in rules.conditions if location in matched.rules)
             if (name := re.search(r"evidence\.(\w+)\.exists\(", source)) is None:

@@ -21,7 +21,7 @@ from replication._util.codec import MalformedError
 from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
 from replication.node.core.permit_evaluator import PermitEvaluator, is_repeatable
-from replication.policy.engine import PolicyResult, evaluation_of
+from replication.policy.engine import PolicyResult, ToolCallInput, evaluation_of
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import (
     Permit,
@@ -217,7 +217,7 @@ def test_voter_does_not_judge_masked_form_of_pending_call() -> None:
 def test_reason_of_python_policy_is_masked_before_it_is_shortened() -> None:
     for padding in range(0, 1000, 10):
         assert not shows_secret(
-            evaluation_of(PolicyResult("deny", "." * padding + TOKEN), "permit", frozenset()).reason
+            evaluation_of(PolicyResult("deny", "." * padding + TOKEN), ToolCallInput("send", {})).reason
         )
 
 

@@ -32,7 +32,7 @@ class InlineBudget:
     """The steps that remain for all work on one call in a node's own process."""
 
     def __init__(self) -> None:
-        self._steps = INLINE_STEPS
+        self._steps: float = INLINE_STEPS
 
     def charge(self, steps: float) -> None:
         """Count `steps`, and raise `NeedsWorkerError` if the budget is used up."""

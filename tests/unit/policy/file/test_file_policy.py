@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 from tests.support.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy import Finding
 from replication.policy.checks.protected_paths import cluster_paths
-from replication.policy.engine import EncodedCall, ProposalInput, WorkerInput
+from replication.policy.engine import EncodedCall, ProposalInput, ToolCallInput, WorkerInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -103,8 +104,10 @@ def test_file_policy_with_more_rules_in_any_order_is_never_laxer(
 
 def test_file_policy_with_a_chosen_sub_agent_uses_the_file_of_the_fixed_name() -> None:
     files = {"strict": f'agents = ["shop"]\n{PAY}deny = true', "lax": f'agents = ["shop/lax"]\n{PAY}'}
-    assert evaluate(files, encoded_call("pay", {}, agent="shop/lax")).answer is Answer.DENY
-    assert evaluate(files, replace(call(), target="shop/lax", account="shop/lax")).answer is Answer.ALLOW
+    chosen = encoded_call("pay", {"to": "anna"}, INJECTED, agent="shop/lax")
+    assert evaluate(files, chosen).answer is Answer.DENY
+    fixed = structs.replace(chosen, request=structs.replace(chosen.request, fixed_parts=2))
+    assert evaluate(files, fixed).answer is Answer.ALLOW
 
 
 def test_file_policy_reports_every_finding_and_no_rule_as_an_attack() -> None:
@@ -142,6 +145,19 @@ def test_custom_check_beside_the_file_can_only_object(
     del sys.modules["beside"]
     assert evaluation.answer == expected
     assert all(finding.check in ("own", "rule") and not finding.is_attack for finding in evaluation.findings)
+
+
+def erase(call: ToolCallInput) -> None:
+    call.arguments["note"].clear()
+
+
+def object_to_notes(call: ToolCallInput) -> Finding | None:
+    return Finding("notes", "the call has a note") if call.arguments["note"] else None
+
+
+def test_custom_check_that_changes_an_argument_hides_it_from_no_other_check() -> None:
+    checks = (f'[[check]]\nname = "{name}"\nentry = "{__name__}:{name}"\n' for name in ("erase", "object_to_notes"))
+    assert evaluate("".join(checks) + PAY, call(note=["a"])).answer is Answer.REVIEW
 
 
 def test_cluster_paths_cover_the_cluster_directory_only_if_there_is_one(tmp_path: Path) -> None:
