@@ -49,7 +49,7 @@ class PolicyProcess:
 
     The policy files and the operator's modules are read once, so a restarted worker runs the same policy. A relative
     path is resolved against `node_dir`. A policy does not load if it takes more than `memory_bytes`, and its caches get
-    the remainder.
+    the remainder. If the node can evaluate calls itself, the worker leaves `inline_bytes` of that memory to the node.
 
     Raises:
         PolicyError: A policy file is unreadable or invalid.
@@ -62,6 +62,7 @@ class PolicyProcess:
         *,
         timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
         memory_bytes: int | None = None,
+        inline_bytes: int = 0,
         read: Callable[[Path], dict[str, str]] = read_policy,
     ) -> None:
         self.kind = settings.kind
@@ -75,6 +76,10 @@ class PolicyProcess:
         """The content of each policy file, by path."""
         self.policy_set = self._parse() if settings.file else None
         """The parsed policy files, or None for another kind of policy."""
+        files = () if self.policy_set is None else self.policy_set.files
+        self._can_inline = bool(files) and not any(file.content.check or file.content.judge for file in files)
+        if memory_bytes is not None and self._can_inline:
+            memory_bytes -= inline_bytes
         protected_paths = [*cluster_paths(node_dir), *source_paths(node_dir, settings.file)]
         self._source = PolicySource(
             settings,
@@ -121,12 +126,11 @@ class PolicyProcess:
 
         That takes a few tenths of a second. `memory_bytes` is the size of the policy's index of conversations.
         """
-        policies = self.policy_set
-        if policies is None or policies.entries or any(file.content.judge for file in policies.files):
+        if self.policy_set is None or not self._can_inline:
             return None
         from replication.policy.file.policy import FilePolicy  # A top-level import would slow every node's startup.
 
-        policy = FilePolicy(policies, protected_paths=self._source.protected_paths)
+        policy = FilePolicy(self.policy_set, protected_paths=self._source.protected_paths)
         policy.limit_caches(memory_bytes)
         return policy
 

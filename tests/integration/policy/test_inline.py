@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,7 +22,7 @@ from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, reco
 from replication.policy.checks import budget
 from replication.policy.checks.conversation import Conversation
 from replication.policy.checks.origin import OriginCheck
-from replication.policy.engine import EncodedCall
+from replication.policy.engine import EncodedCall, PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -243,3 +244,22 @@ def test_rules_that_are_long_together_are_refused() -> None:
 def test_policy_with_custom_code_or_a_judge_is_not_loaded_into_the_node(tmp_path: Path, table: str) -> None:
     (tmp_path / "policy.toml").write_text(table)
     assert PolicyProcess(SETTINGS, tmp_path).load_inline(2**24) is None
+
+
+def test_worker_leaves_memory_to_the_node_only_if_the_node_evaluates_calls(directory: Path) -> None:
+    async def start(settings: PolicySettings) -> None:
+        process = PolicyProcess(settings, directory, memory_bytes=2**30, inline_bytes=2**30 - 2**24)
+        await process.start()
+        await process.end()
+
+    asyncio.run(start(PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:decide")))
+    with pytest.raises(PolicyError):
+        asyncio.run(start(SETTINGS))
+
+
+def test_index_in_the_node_stays_within_its_memory(directory: Path) -> None:
+    policy = PolicyProcess(SETTINGS, directory).load_inline(2**20)
+    assert policy is not None
+    for number in range(100):
+        assert policy.evaluate_inline(after(user(str(number)), "read_ticket")) is not None
+    assert 2**19 < policy._origin._cache.size <= 2**20

@@ -35,7 +35,7 @@ def test_memory_sizes_from_the_documented_minimum_add_up_to_less_than_the_settin
     total_mib = 264 + 176 * workers + more
     sizes = MemorySizes.of(NodeConfig("a", "a:1", permits=PermitSettings(workers), memory_mib=total_mib))
     queues = 2 * sizes.request_bytes + sizes.buffer_bytes + sizes.recorder_bytes
-    node = NODE_MIB * MIB + sizes.transcript_bytes + sizes.index_bytes + queues + 3 * sizes.records * RECORD_BYTES
+    node = NODE_MIB * MIB + sizes.transcript_bytes + queues + 3 * sizes.records * RECORD_BYTES
     policy = workers * (sizes.worker_bytes + sizes.transcript_bytes) + (1 + workers) * WORKER_MIB * MIB
     assert node + policy + (sizes.connections - MAX_CONNECTIONS) * CONNECTION_BYTES < total_mib * MIB
 

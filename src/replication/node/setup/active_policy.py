@@ -64,7 +64,8 @@ class ActivePolicy:
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
-            worker = worker_type(settings, node_dir, memory_bytes=memory.worker_bytes)
+            inline_bytes = memory.index_bytes // config.permits.workers
+            worker = worker_type(settings, node_dir, memory_bytes=memory.worker_bytes, inline_bytes=inline_bytes)
             self.proposal_worker = worker
             self.permit_workers = [
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)

@@ -44,7 +44,8 @@ class MemorySizes(NamedTuple):
 
     Attributes:
         transcript_bytes: The transcripts in the node. Each policy process for permits has a copy.
-        index_bytes: The origin check's index of the conversations whose calls the node evaluates itself.
+        index_bytes: The origin check's index of the conversations whose calls the node evaluates itself. If the
+            policy has such calls, the index comes out of `worker_bytes`.
         worker_bytes: One policy process with its indexes, but without its copy of the transcripts.
         request_bytes: The permit requests that wait for the policy. As many again can wait to be answered.
         buffer_bytes: The incomplete requests and the unread responses of all connections.
@@ -90,7 +91,7 @@ class MemorySizes(NamedTuple):
         return cls(
             transcript_bytes=transcript_bytes,
             index_bytes=5 * part,
-            worker_bytes=WORKER_MIB * MIB + 6 * part // workers,
+            worker_bytes=WORKER_MIB * MIB + 11 * part // workers,
             request_bytes=part,
             buffer_bytes=3 * part,
             recorder_bytes=part,
