@@ -264,9 +264,7 @@ def _bug(name: str, description: str, family: str, *edits: tuple[str, str, str],
 def _lose_on_restart(field: str) -> Edit:
     """Return an edit that makes a restarted replica lose one field of its hard state."""
     state = f'__import__("msgspec").structs.replace(restored.hard_state, {field}=None)'
-    return Edit(
-        _REPLICA, "SafetyRules(voter, cluster, key, restored.hard_state)", f"SafetyRules(voter, cluster, key, {state})"
-    )
+    return Edit(_REPLICA, "SafetyRules(voter, key, restored.hard_state)", f"SafetyRules(voter, key, {state})")
 
 
 def _omit_from_snapshot(table: str) -> Edit:

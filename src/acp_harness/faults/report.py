@@ -26,7 +26,7 @@ from acp_harness.faults.outcome import (
 )
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.workload import Operation, OperationOutcome
-from replication.ui.html import Markup, document, join, milliseconds, save, text, verdict
+from replication.ui.html import Markup, document, join, milliseconds, save, text
 
 WIDTH: Final = 1000
 LEFT: Final = 150
@@ -349,6 +349,14 @@ def table(heads: Sequence[str], rows: Iterable[Iterable[object]], caption: str =
 
 def _cells(styles: Sequence[str], row: Iterable[object]) -> str:
     return "".join(f"<td{style}>{text(cell)}</td>" for style, cell in zip(styles, row, strict=True))
+
+
+def verdict(word: str, style: str = "") -> Markup:
+    """Render `word` as a badge whose color shows whether a check passed, failed or was not run.
+
+    `style` selects the color, and defaults to `word`.
+    """
+    return Markup(f'<span class="verdict {text((style or word).replace(" ", "-"))}">{text(word)}</span>')
 
 
 def bullets(items: Sequence[object], style: str = "") -> Markup:

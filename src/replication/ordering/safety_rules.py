@@ -87,9 +87,8 @@ class SafetyRules:
     still follows the log.
     """
 
-    def __init__(self, voter: str, cluster: str, key: Signer, state: SafetyState) -> None:
+    def __init__(self, voter: str, key: Signer, state: SafetyState) -> None:
         self._voter = voter
-        self._cluster = cluster
         self._key = key
         self.state = state
         self.signing_disabled_reason = ""

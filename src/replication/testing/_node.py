@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import secrets
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -79,7 +78,7 @@ class InProcessNode:
         self._store = founding.open_store()
         cleanup.callback(self._store.close)
         identity = Identity(self.genesis.cluster, Role.ENFORCER, ENFORCER, (EVERY_TARGET,))
-        self._caller = Caller(identity, math.inf, b"", b"", "")
+        self._caller = Caller(identity, b"", b"", "")
 
         no_tls = TlsFiles(b"", b"", b"")
         checked = CheckedNodeDirectory(NodeDirectory(NO_DIRECTORY), config, self.genesis, no_tls, founding.voter_key)

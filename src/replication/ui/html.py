@@ -112,14 +112,6 @@ def save(path: Path, page: str) -> None:
     write_file(path, page.encode())
 
 
-def verdict(word: str, style: str = "") -> Markup:
-    """Render `word` as a badge whose color shows whether a check passed, failed or was not run.
-
-    `style` selects the color, and defaults to `word`.
-    """
-    return Markup(f'<span class="verdict {text((style or word).replace(" ", "-"))}">{text(word)}</span>')
-
-
 def outcome(word: str) -> Markup:
     """Render a proposal's outcome or a vote as a badge with a color and a symbol."""
     return Markup(f'<span class="outcome {tone(word)}">{text(label(word))}</span>')

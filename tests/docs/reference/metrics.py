@@ -10,7 +10,10 @@ from tests.docs.reference.markdown import required, table
 from replication.admin.hosts import backup_metrics
 from replication.cli.agents import status_list
 from replication.issuer import metrics as issuer_metrics
-from replication.node.metrics import exporter as metrics
+from replication.node.metrics.exporter import SNAPSHOT_METRICS
+from replication.node.runtime.counters import INSTRUMENTED_METRICS
+
+NODE_METRICS = (*(description for description, _ in SNAPSHOT_METRICS), *INSTRUMENTED_METRICS)
 
 
 def render() -> Iterator[str]:
@@ -22,10 +25,10 @@ def render() -> Iterator[str]:
         "A node serves these metrics at `/metrics` if `monitoring.listen` is set in its `config.toml`. It also serves "
         "the standard `process_*` and `python_*` metrics of the Prometheus client library."
     )
-    yield _metrics_table(metric for metric in metrics.describe_metrics() if metric.name.startswith("acp_"))
+    yield _metrics_table(NODE_METRICS)
     yield "## Status list metrics"
     yield "`acp service publish` and `acp sidecar` serve these metrics at the address in `--metrics`."
-    yield _metrics_table(status_list.describe_metrics())
+    yield _metrics_table(status_list.METRICS)
     yield "## Issuer metrics"
     yield "`acp service issue` serves these metrics at the address in `--metrics`."
     yield _metrics_table(issuer_metrics.METRICS)

@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from prometheus_client import PlatformCollector, ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
+from tests.docs.reference.metrics import NODE_METRICS
 from tests.support.served_http import ServedHttp
 from tests.support.snapshots import snapshot, status, summary
 
@@ -23,11 +25,11 @@ from replication.node.metrics.exporter import (
     MAX_CONNECTIONS,
     MonitoringServer,
     Snapshot,
-    describe_metrics,
     node_metrics,
     not_ready_reason,
 )
 from replication.node.metrics.hold_counts import HoldCounts
+from replication.node.runtime.counters import MetricDescription, MetricType
 from replication.schema.status_list import Hold, PendingAction, StatusList
 
 
@@ -161,9 +163,14 @@ def test_monitoring_endpoints_return_metrics_liveness_and_readiness(listener: Se
 
 
 def test_scrape_exports_exactly_the_described_metrics(listener: ServedHttp) -> None:
-    """The metrics reference is generated from `describe_metrics`."""
+    """The metrics reference is generated from `NODE_METRICS`."""
     text = listener.get("/metrics")[1].decode()
-    descriptions = describe_metrics()
+    descriptions = list(NODE_METRICS)
+    for family in (*ProcessCollector(registry=None).collect(), *PlatformCollector(registry=None).collect()):
+        sample = family.samples[0]
+        descriptions.append(
+            MetricDescription(sample.name, MetricType(family.type), tuple(sample.labels), family.documentation)
+        )
     assert sorted(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)) == sorted(
         (description.name, description.type) for description in descriptions
     )

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.html_page import Page
 
-from acp_harness.faults.report import bullets, facts, table
+from acp_harness.faults.report import bullets, facts, table, verdict
 from agent_consensus.formats.escape import printable
 from replication.errors import OperatorError
-from replication.ui.html import Markup, document, evidence, join, milliseconds, moment, save, text, verdict
+from replication.ui.html import Markup, document, evidence, join, milliseconds, moment, save, text
 
 EVIL = """<script src="x">alert('1')</script><img src=x onerror=alert(2)>" onload="&amp;"""
 FRAME = ["html", "head", "meta", "meta", "meta", "title", "style", "body"]

@@ -33,7 +33,7 @@ def parse_key(reference: str) -> str:
     if not os.path.isfile(reference):  # noqa: PTH113  # Unlike pathlib, it accepts a name that is too long.
         raise CallerError(
             f"{reference!r:.100} is neither a file nor a key digest. Specify the client's TLS certificate, or the 64 "
-            "hex digits that 'acp admin enroll install' printed for the client."
+            "hex digits that 'acp join' printed for the client."
         )
     certificate = read_file(reference, MAX_PEM_BYTES)
     with prefix_errors(reference):

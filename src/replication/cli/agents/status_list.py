@@ -1,6 +1,6 @@
 """The `acp service publish` command, which copies the status list from the cluster to a web server's directory.
 
-This command and `acp sidecar` can export the Prometheus metrics that `describe_metrics` lists.
+This command and `acp sidecar` can export the Prometheus metrics that `METRICS` lists.
 """
 
 from __future__ import annotations
@@ -181,10 +181,8 @@ _RENEWAL_FAILING = MetricDescription(
 )
 _STATUS_LIST_METRICS = (_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE)
 
-
-def describe_metrics() -> list[MetricDescription]:
-    """Return the metric families that `acp service publish` and `acp sidecar` export."""
-    return [*_STATUS_LIST_METRICS, _OUTVOTED, _RENEWAL_FAILING]
+METRICS = (*_STATUS_LIST_METRICS, _OUTVOTED, _RENEWAL_FAILING)
+"""The metric families that `acp service publish` and `acp sidecar` export."""
 
 
 class _RenewalMetrics(Collector):

@@ -1,6 +1,6 @@
 """Prometheus metrics and health checks, served over plain HTTP on a separate address.
 
-* `/metrics`: the metrics in the Prometheus text format. `describe_metrics` lists them.
+* `/metrics`: the metrics in the Prometheus text format. `SNAPSHOT_METRICS` and `counters` define them.
 * `/livez`: 200 while the node's event loop is running. Losing the quorum is not a reason to restart a node.
 * `/readyz`: 200 while the cluster can rely on this voter, so that a rolling update may stop the next voter.
 
@@ -42,7 +42,7 @@ from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import PROBLEM_CAUSES
 from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
-from replication.node.runtime.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
+from replication.node.runtime.counters import MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.policy.file.format import LIMIT, RULE
@@ -147,7 +147,7 @@ def _has_diverged(peer: VoterState, summary: Summary) -> bool:
     return peer.audit_size == summary.audit_entries and peer.audit_head != summary.audit_head
 
 
-_SNAPSHOT_METRICS: Final = (
+SNAPSHOT_METRICS: Final = (
     _gauge(
         "acp_build_info",
         "The node's software version and voter ID. Always 1.",
@@ -456,26 +456,10 @@ _SNAPSHOT_METRICS: Final = (
 """The metrics that are computed from a `Snapshot`, each with the function that reads its value."""
 
 
-def describe_metrics() -> list[MetricDescription]:
-    """Return the name, type, labels and help text of every metric that a node can export.
-
-    No running node is needed. The list ends with the standard `process_*` and `python_*` metrics that the Prometheus
-    client library provides on this platform.
-    """
-    descriptions = [*(description for description, _ in _SNAPSHOT_METRICS), *INSTRUMENTED_METRICS]
-    for collector in _process_collectors():
-        for family in collector.collect():
-            sample = family.samples[0]
-            descriptions.append(
-                MetricDescription(sample.name, MetricType(family.type), tuple(sample.labels), family.documentation)
-            )
-    return descriptions
-
-
 def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield the `acp_*` metric families of a node."""
     snapshot.verdicts.declare((RULE, LIMIT, *snapshot.policy.checks))
-    for description, read in _SNAPSHOT_METRICS:
+    for description, read in SNAPSHOT_METRICS:
         family = _empty_family(description)
         values = read(snapshot)
         if isinstance(values, Mapping):
@@ -492,10 +476,6 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 def _empty_family(description: MetricDescription) -> GaugeMetricFamily | CounterMetricFamily:
     family = CounterMetricFamily if description.type is MetricType.COUNTER else GaugeMetricFamily
     return family(description.name, description.help, labels=description.labels)
-
-
-def _process_collectors() -> tuple[ProcessCollector, PlatformCollector]:
-    return ProcessCollector(registry=None), PlatformCollector(registry=None)
 
 
 MAX_CONNECTIONS: Final = 16
@@ -568,7 +548,7 @@ class MonitoringServer:
         self._take_snapshot = take_snapshot
         self._readiness = readiness
         self._names = {"localhost", *map(str.lower, names)}
-        self._process_collectors = _process_collectors()
+        self._process_collectors = ProcessCollector(registry=None), PlatformCollector(registry=None)
         self._text = b""
         self._rendered_at = -math.inf
         self._render_lock = asyncio.Lock()

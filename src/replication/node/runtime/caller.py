@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
@@ -12,7 +11,7 @@ import grpc
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.listener import MAX_FLEET_CONNECTIONS
-from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest, presented_chain
+from replication.crypto.pki import fingerprint, identity_from_certificate, key_digest, presented_chain
 from replication.crypto.roles import CertificateMalformedError, Identity, Role
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -23,8 +22,6 @@ class Caller:
     """An authenticated gRPC caller."""
 
     identity: Identity
-    valid_until: float
-    """The expiry time of the TLS certificate, in seconds since the Unix epoch."""
     certificate: bytes
     """The caller's TLS certificate in PEM format, followed by its intermediate if it has one."""
     fingerprint: bytes
@@ -53,7 +50,7 @@ class _LocalIdentity(Identity):
         return "local:"
 
 
-LOCAL_CALLER: Final = Caller(_LocalIdentity("0" * 64, Role.ADMIN, LOCAL_OPERATOR), math.inf, b"", b"", "")
+LOCAL_CALLER: Final = Caller(_LocalIdentity("0" * 64, Role.ADMIN, LOCAL_OPERATOR), b"", b"", "")
 
 
 def caller_of(context: Context) -> Caller:
@@ -85,5 +82,4 @@ def caller_with(presented: bytes) -> Caller:
         raise CertificateMalformedError(f"The TLS certificate chain is larger than {MAX_PEM_BYTES} bytes.")
     certificate = presented_chain(presented)
     identity = identity_from_certificate(certificate)
-    valid_until = expiry(certificate).timestamp()
-    return Caller(identity, valid_until, certificate, fingerprint(certificate), key_digest(certificate))
+    return Caller(identity, certificate, fingerprint(certificate), key_digest(certificate))
