@@ -48,7 +48,7 @@ class GrowingCluster:
         return result.json
 
     def enroll(self, voter: str) -> Voter:
-        """Create the node directory of a future voter, which nobody has proposed."""
+        """Create the node directory of a future voter, without a proposal."""
         address = self.endpoints[voter] = free_address()
         directory = self.cluster.directory
         policy = PolicySettings(PolicyKind.FILE, str(directory.with_name("approve.toml")), vote_on_governance=True)

@@ -3,7 +3,7 @@
 * The **invitation** identifies a cluster, even before its genesis file exists.
 * The **join request** has the requested name and role, and a certificate signing request for the host's TLS key. Nodes
   and executors add their Ed25519 public key with a proof of possession, and nodes add their address. Both sign the
-  whole request, so that nobody can combine their signing key with another TLS key.
+  whole request, so that an attacker cannot combine their signing key with another TLS key.
 
 A valid signature does not establish who sent a request. The issuer knows that from the join token.
 """
