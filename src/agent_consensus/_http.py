@@ -1,8 +1,10 @@
 """Sends HTTP requests to the sidecar, with or without blocking.
 
 The client's logic is written once, as generators that yield a `Request` and receive a `Reply`. `Sidecar.run` and
-`Sidecar.arun` do their I/O. Each request has its own connection, so nothing needs to be closed, a fork has nothing to
-copy, and gevent needs to patch only `socket` and `time`.
+`Sidecar.arun` do their I/O. gevent needs to patch only `socket` and `time`.
+
+A new connection costs the sidecar as much as several requests, so the process keeps its idle connections. They are bare
+file descriptors, which belong to no thread or event loop. This module never repeats a request.
 """
 
 from __future__ import annotations
@@ -14,13 +16,12 @@ import re
 import socket
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
-
-import h11
 
 from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
 from agent_consensus.errors import CallerError, PermitUnavailableError
@@ -41,7 +42,14 @@ MAX_SOCKET_PATH_BYTES: Final = 103
 BACKLOG_RETRY_SECONDS: Final = 0.05
 """The delay before another attempt to connect to a Unix socket whose backlog is full."""
 
+MAX_IDLE_CONNECTIONS: Final = 64
+
+IDLE_SECONDS: Final = 120.0
+"""The time for which an idle connection is reused. A firewall can drop an older one without telling either side."""
+
 _CHUNK_BYTES: Final = 2**16
+_STATUS: Final = re.compile(rb"HTTP/1\.[01] ([2-5]\d\d) ")
+_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,9})\r\n", re.IGNORECASE)
 
 logger = logging.getLogger("agent_consensus")
 
@@ -75,6 +83,18 @@ class Reply(NamedTuple):
 
 Steps = Generator[Request, Reply, T]
 _Address = Path | tuple[str, int]
+
+
+class _Idle(NamedTuple):
+    """An idle connection, with the ID of the process that may use it and the monotonic time of its last use."""
+
+    descriptor: int
+    address: _Address
+    process: int
+    since: float
+
+
+_idle: Final = deque[_Idle]()
 
 
 class SidecarUnreachableError(PermitUnavailableError):
@@ -133,7 +153,7 @@ class Sidecar:
             time.sleep(request.delay_seconds)
         deadline = time.monotonic() + request.timeout_seconds
         try:
-            with _ending(_connect(address, deadline)) as connection:
+            with _using(_reuse(address) or _connect(address, deadline), address, exchange) as connection:
                 connection.settimeout(_seconds_until(deadline))
                 with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
                     connection.sendall(exchange.message)
@@ -141,7 +161,7 @@ class Sidecar:
                     connection.settimeout(_seconds_until(deadline))
                     if (reply := exchange.receive(connection.recv(_CHUNK_BYTES))) is not None:
                         return reply
-        except (OSError, h11.ProtocolError) as error:
+        except OSError as error:
             raise _unreachable(address, error) from error
 
     async def _asend(self, request: Request) -> Reply:
@@ -152,13 +172,13 @@ class Sidecar:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(request.timeout_seconds):
-                with _ending(await _aconnect(address)) as connection:
+                with _using(_reuse(address) or await _aconnect(address), address, exchange) as connection:
                     with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
                         await loop.sock_sendall(connection, exchange.message)
                     while True:
                         if (reply := exchange.receive(await loop.sock_recv(connection, _CHUNK_BYTES))) is not None:
                             return reply
-        except (OSError, h11.ProtocolError) as error:
+        except OSError as error:
             raise _unreachable(address, error) from error
 
     def _locate(self) -> _Address:
@@ -168,49 +188,46 @@ class Sidecar:
             self._address = _dev_socket() if configured is None else _parse_address(configured, ADDRESS_VARIABLE)
         return self._address
 
-    def _authorization(self) -> list[tuple[str, str]]:
+    def _authorization(self) -> str:
         if self._token is None and TOKEN_VARIABLE in os.environ:
             self._token = _checked_token(os.environ[TOKEN_VARIABLE], TOKEN_VARIABLE)
-        return [] if self._token is None else [("Authorization", f"Bearer {self._token}")]
+        return "" if self._token is None else f"Authorization: Bearer {self._token}\r\n"
 
 
 class _Exchange:
     """The bytes of one request, and the parser of its response."""
 
-    def __init__(self, request: Request, headers: list[tuple[str, str]]) -> None:
+    def __init__(self, request: Request, headers: str) -> None:
         body = request.body or b""
-        headers = [
-            ("Host", "localhost"),
-            ("Connection", "close"),
-            ("Content-Type", "application/json"),
-            ("Content-Length", str(len(body))),
-            *headers,
-        ]
         # A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
-        # comma as two merged headers.
+        # comma as two merged headers. A valid name has no line break.
         if is_agent(request.agent) and "," not in request.agent:
-            headers.append((AGENT_HEADER, request.agent))
-        head = h11.Request(method="GET" if request.body is None else "POST", target=request.target, headers=headers)
-        self._parser = h11.Connection(h11.CLIENT)
-        self.message = (self._parser.send(head) or b"") + body
-        self._status = 0
-        self._body = bytearray()
+            headers += f"{AGENT_HEADER}: {request.agent}\r\n"
+        self.message = (
+            f"{'GET' if request.body is None else 'POST'} {request.target} HTTP/1.1\r\nHost: localhost\r\n"
+            f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n{headers}\r\n"
+        ).encode() + body
+        self.is_reusable = False
+        self._received = bytearray()
 
     def receive(self, data: bytes) -> Reply | None:
         """Return the response once it is complete. Empty `data` is the end of the connection."""
         if not data:
             raise ConnectionError("the connection was closed")
-        self._parser.receive_data(data)
-        while (event := self._parser.next_event()) is not h11.NEED_DATA:
-            if isinstance(event, h11.Response):
-                self._status = event.status_code
-            elif isinstance(event, h11.Data):
-                self._body += event.data
-                if len(self._body) > MAX_RESPONSE_BYTES:
-                    raise ConnectionError("the response is too large")
-            elif isinstance(event, h11.EndOfMessage):
-                return Reply(self._status, bytes(self._body))
-        return None
+        received = self._received
+        received += data
+        if len(received) > MAX_RESPONSE_BYTES:
+            raise ConnectionError("the response is too large")
+        start = received.find(b"\r\n\r\n") + 4
+        if start < 4 and b"HTTP/".startswith(received[:5]):
+            return None
+        status, length = _STATUS.match(received), _LENGTH.search(received, 0, start)
+        if status is None or length is None:  # The sidecar always states the length.
+            raise ConnectionError("the response is not from a sidecar")
+        if len(received) < (end := start + int(length[1])):
+            return None
+        self.is_reusable = len(received) == end and b"\r\nconnection: keep-alive\r\n" in received[:start].lower()
+        return Reply(int(status[1]), bytes(received[start:end]))
 
 
 def _parse_address(address: object, source: str) -> _Address:
@@ -244,16 +261,46 @@ def _dev_socket() -> Path:
 
 
 @contextmanager
-def _ending(connection: socket.socket) -> Iterator[socket.socket]:
-    """End a connection on exit, even if a fork has copied it. The sidecar would otherwise keep serving the request."""
+def _using(connection: socket.socket, address: _Address, exchange: _Exchange) -> Iterator[socket.socket]:
+    """Keep a connection after a complete exchange, and end it otherwise.
+
+    It ends even if a fork has copied it. The sidecar would otherwise keep serving the request.
+    """
     owner = os.getpid()
     with connection:
         try:
             yield connection
         finally:
-            if os.getpid() == owner:
+            if exchange.is_reusable and len(_idle) < MAX_IDLE_CONNECTIONS:
+                _idle.append(_Idle(connection.detach(), address, owner, time.monotonic()))
+            elif os.getpid() == owner:
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
+
+
+def _reuse(address: _Address | None) -> socket.socket | None:
+    """Return the newest idle connection that is usable for an address, and close the newer ones.
+
+    If the sidecar closes the connection after this check, it sends status 408, after which a repeat is safe.
+    """
+    with suppress(IndexError):
+        while True:
+            idle = _idle.pop()
+            connection = socket.socket(fileno=idle.descriptor)
+            if (idle.address, idle.process) == (address, os.getpid()) and time.monotonic() < idle.since + IDLE_SECONDS:
+                connection.setblocking(False)
+                with suppress(OSError):
+                    try:
+                        connection.recv(1)
+                    except BlockingIOError:  # The sidecar has neither closed the connection nor sent anything.
+                        return connection
+            connection.close()
+    return None
+
+
+# A child's copy would keep a connection open after its parent has died. A fork in C code skips this hook.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=partial(_reuse, None))
 
 
 def _connect(address: _Address, deadline: float) -> socket.socket:

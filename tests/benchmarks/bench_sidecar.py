@@ -1,13 +1,15 @@
-"""Measures how well the sidecar isolates one agent from another agent's flood.
+"""Measures how much one agent's flood slows another agent.
 
-Usage: `python -m tests.benchmarks.bench_sidecar [--rounds N] [--seconds S] [FLOOD ...]`
+Usage: `python -m tests.benchmarks.bench_sidecar [--rounds N] [--seconds S] [--through own|other] [FLOOD ...]`
 
-Four nodes and one sidecar run on this machine. A well-behaved agent requests one permit at a time, each on a new
-connection. Each round measures that agent on an idle sidecar and then during a flood from another process, so that both
-measurements see the same background load. The target is a ratio of the medians of at most five, without failures.
+Four nodes and the sidecars run on this machine. A well-behaved agent requests one permit at a time, each on a new
+connection. Each round measures that agent without a flood and then during a flood from another process, so that both
+measurements see the same background load. The flood goes through the agent's `own` sidecar. If it reaches the nodes, it
+is repeated through an `other` sidecar with its own certificate. During the last round, the flooding agent is
+quarantined. The benchmark fails if a permit of the well-behaved agent fails, or if the quarantine is not approved.
 
 The benchmark first counts the failures among 600 simultaneous calls of one agent. It then measures the rate of a lone
-busy agent, which the isolation must not throttle.
+busy agent.
 
 The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy matches patterns against
 a list. With `--python`, that cluster has a Python policy of about the same cost instead.
@@ -34,6 +36,7 @@ from typing import NamedTuple
 
 from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, provisioned_cluster
+from tests.support.replicas import running_replica
 from tests.support.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
 
 from agent_consensus import PermitClient
@@ -56,6 +59,11 @@ deny = '''context.paths.exists(path,
     || path.matches(r"(?i)/(\.?credentials\.(json|toml|ya?ml)|\.git-credentials|\.netrc|\.pgpass|\.pypirc)$")
     || path.matches(r"(?i)/\.(claude|codex|gemini)(\.json|/(settings[^/]*|hooks\.json|config\.toml|\.env))$")
     || path.matches(r"(?i)/(etc|Application Support)/(claude-?code|codex|gemini-?cli)(/|$)"))'''
+
+[[proposal]]
+when = "true"
+vote = "approve"
+reason = "small"
 """
 PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
 
@@ -88,9 +96,9 @@ def hostile(numbers: int) -> str:
     return '{"amount":1,"\U0001f600":1,"b":[' + ",".join(["1.5"] * numbers) + "]}"
 
 
-def chunked(token: str) -> bytes:
+def chunked(token: str, size: int = 1, count: int = 200_000) -> bytes:
     head = post(token, "{}").partition(b"Content-Length")[0]
-    return head + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 200_000 + b"0\r\n\r\n"
+    return head + b"Transfer-Encoding: chunked\r\n\r\n" + b"%x\r\n%b\r\n" % (size, b" " * size) * count + b"0\r\n\r\n"
 
 
 class Flood(NamedTuple):
@@ -99,21 +107,23 @@ class Flood(NamedTuple):
     """A function that builds the request from the flooding agent's token."""
     hangs_up: bool = False
     """Whether a tight loop also opens connections and closes them without waiting for the response."""
+    reaches_nodes: bool = True
 
 
 FLOODS = {
     "small": Flood(64, lambda token: post(token, '{"amount":1}')),
     "denied": Flood(64, lambda token: post(token, '{"amount":9000}')),
     "review": Flood(64, lambda token: post(token, '{"amount":2000}')),
-    "invalid": Flood(64, lambda token: post(token, "[")),
+    "invalid": Flood(64, lambda token: post(token, "["), reaches_nodes=False),
     "medium": Flood(16, lambda token: post(token, hostile(7_000))),
     "huge": Flood(4, lambda token: post(token, hostile(1_000_000))),
-    "chunks": Flood(16, chunked),
+    "chunks": Flood(16, chunked, reaches_nodes=False),
     "headers": Flood(64, lambda token: post(token, '{"amount":1}', f"X: {'a ' * 125}a\r\n" * 120)),
+    "many-chunks": Flood(1000, lambda token: chunked(token, 80, 1000), reaches_nodes=False),
     "connections": Flood(1900, lambda token: post(token, '{"amount":1}')),
     "hang-ups": Flood(1, lambda token: post(token, '{"amount":1}'), hangs_up=True),
-    "anonymous": Flood(1900, lambda _: post("none", '{"amount":1}')),
-    "idle": Flood(1900, lambda _: b"P"),
+    "anonymous": Flood(1900, lambda _: post("none", '{"amount":1}'), reaches_nodes=False),
+    "idle": Flood(1900, lambda _: b"P", reaches_nodes=False),
     "policy-kill": Flood(1, lambda token: post_call(token, todo(1500))),
     "policy-kills": Flood(16, lambda token: post_call(token, todo(1500))),
     "policy-slow": Flood(16, lambda token: post_call(token, todo(250))),
@@ -186,33 +196,51 @@ def sample(address: str, token: str, body: str, seconds: float) -> tuple[list[fl
         with closing(HTTPConnection(address, timeout=60)) as connection:
             try:
                 connection.request("POST", "/v1/permit", body.encode(), {"Authorization": f"Bearer {token}"})
-                failures += connection.getresponse().status != 200
-            except OSError:
+                if (response := connection.getresponse()).status != 200:
+                    raise OSError(response.read().decode())
+            except OSError as error:
+                print(f"a permit failed: {error!s:.300}", file=sys.stderr)
                 failures += 1
         latencies.append((time.perf_counter() - started) * 1000)
         time.sleep(PAUSE_SECONDS)
     return latencies, failures
 
 
-def measure(sidecar: RunningSidecar, name: str, body: str, rounds: int, seconds: float) -> None:
+def measure(
+    cluster: Cluster,
+    sidecar: RunningSidecar,
+    through: RunningSidecar,
+    name: str,
+    body: str,
+    options: argparse.Namespace,
+) -> int:
+    """Print the latency at `sidecar` during a flood through a sidecar, and return the number of failed permits."""
+    route = "own" if through is sidecar else "other"
+    flooder = f"{route}-{name}"
     token = sidecar.token("bob")
     idle: list[float] = []
     flooded: list[float] = []
     failures = 0
-    for _ in range(rounds):
+    for rounds_left in reversed(range(options.rounds)):
         sample(sidecar.address, token, body, 1)  # The previous flood drains.
-        idle += sample(sidecar.address, token, body, seconds)[0]
-        with flooding(sidecar, name, f"mallory-{name}") as rates:
-            latencies, failed = sample(sidecar.address, token, body, seconds)
+        idle += sample(sidecar.address, token, body, options.seconds)[0]
+        with flooding(through, name, flooder) as rates:
+            latencies, failed = sample(sidecar.address, token, body, options.seconds)
+            if not rounds_left:
+                started = time.monotonic()
+                cluster.decide(flooder)
+                quarantine_seconds = time.monotonic() - started
         flooded += latencies
         failures += failed
     before = statistics.median(idle)
     during = statistics.median(flooded)
     print(
-        f"{name:13} p50 {before:5.1f} ms idle, {during:6.1f} ms flooded, ratio {during / before:4.1f}, "
-        f"max {max(flooded):5.0f} ms, {failures} failures; the flood's responses per second: {rates}",
+        f"{name:13} {route:5} p50 {before:5.1f} ms idle, {during:6.1f} ms flooded, ratio {during / before:4.1f}, "
+        f"max {max(flooded):5.0f} ms, {failures} failures, quarantined in {quarantine_seconds:.1f} s; "
+        f"the flood's responses per second: {rates}",
         flush=True,
     )
+    return failures
 
 
 def measure_bursts(cluster: Cluster) -> None:
@@ -225,13 +253,19 @@ def measure_bursts(cluster: Cluster) -> None:
             print(f"{name}: {failures} of {BURST_CALLS} simultaneous calls failed, in {seconds:.1f} s", flush=True)
 
 
-def measure_all(cluster: Cluster, lone_flood: str, floods: list[str], body: str, options: argparse.Namespace) -> None:
+def measure_all(cluster: Cluster, lone_flood: str, floods: list[str], body: str, options: argparse.Namespace) -> int:
+    failures = 0
     with running_sidecar(cluster) as sidecar:
         with flooding(sidecar, lone_flood, "alice") as rates:
             time.sleep(options.seconds)
         print(f"a lone agent that sends the flood {lone_flood}, responses per second: {rates}", flush=True)
         for name in floods:
-            measure(sidecar, name, body, options.rounds, options.seconds)
+            if options.through != "other":
+                failures += measure(cluster, sidecar, sidecar, name, body, options)
+            if options.through != "own" and FLOODS[name].reaches_nodes:
+                with running_replica(cluster, f"other-{name}") as other:
+                    failures += measure(cluster, sidecar, other, name, body, options)
+    return failures
 
 
 def main() -> None:
@@ -239,17 +273,19 @@ def main() -> None:
     parser.add_argument("floods", nargs="*", default=list(FLOODS), help=", ".join(FLOODS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
+    parser.add_argument("--through", choices=("own", "other"), help="flood through only one of the sidecars")
     parser.add_argument("--python", action="store_true", help="use a Python policy for the policy- floods")
     parser.add_argument("--as-flood", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.as_flood:
         asyncio.run(run_flood(options.floods[0], *options.as_flood))
         return
+    failures = 0
     policy_floods = [name for name in options.floods if name.startswith("policy-")]
     if other_floods := [name for name in options.floods if name not in policy_floods]:
         with tempfile.TemporaryDirectory() as directory, bank_cluster(Path(directory)) as cluster:
             measure_bursts(cluster)
-            measure_all(cluster, "small", other_floods, PAYMENT, options)
+            failures += measure_all(cluster, "small", other_floods, PAYMENT, options)
     if policy_floods:
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "policy.toml")
@@ -259,7 +295,9 @@ def main() -> None:
                 policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__spec__.name}:spin_per_path")
             with provisioned_cluster(Path(directory) / "c", policy=policy) as cluster:
                 cluster.start_gate()
-                measure_all(cluster, "policy-medium", policy_floods, todo(1), options)
+                failures += measure_all(cluster, "policy-medium", policy_floods, todo(1), options)
+    if failures:
+        sys.exit(f"{failures} permits of the well-behaved agent failed")
 
 
 if __name__ == "__main__":

@@ -102,7 +102,7 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
     run(cluster_programs / "python", "-I", "-c", "from agent_consensus import PermitClient")
     agent_programs = new_environment(tmp_path / "agent", clone / "src/agent_consensus")
     installed = {package["name"] for package in json.loads(run(agent_programs / "pip", "list", "--format=json"))}
-    assert installed - {"pip", "setuptools"} == {"agent-consensus-client", "h11", "msgspec", "rfc8785"}
+    assert installed - {"pip", "setuptools"} == {"agent-consensus-client", "msgspec", "rfc8785"}
     run(agent_programs / "pip", "install", "langchain")
 
     project = tmp_path / "project"

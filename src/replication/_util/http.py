@@ -8,6 +8,7 @@ websockets, are never used.
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import ssl
 from collections import deque
@@ -31,13 +32,18 @@ MAX_HEADERS: Final = 128
 """The maximum number of headers in a request. Each takes hundreds of bytes of memory, however short it is."""
 
 READ_BYTES: Final = 16 * 1024
-"""The most that is read from a connection in one turn. As chunks of one byte, it takes tens of milliseconds."""
+"""The most that is read from a connection in one turn."""
+
+MAX_EVENTS: Final = 256
+"""The maximum number of chunks in one turn. Thousands of tiny chunks would take tens of milliseconds to parse."""
 
 TRANSFER_SECONDS: Final = 60.0
 """The time in which a client must send a request's body, or read a response."""
 
 STOP_SECONDS: Final = 1.0
 """The grace period for running requests at shutdown. It is limited because event streams never end by themselves."""
+
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -72,6 +78,20 @@ class _Shared:
             del self.queues[client]
 
 
+class _Parser(h11.Connection):
+    """An h11 parser that refuses the requests which are slow to parse."""
+
+    events = 0
+    """The number of events in this turn."""
+
+    def next_event(self) -> Any:
+        self.events += 1
+        head = _END_OF_HEAD.split(self.trailing_data[0], 1)[0] if self.their_state is h11.IDLE else b""
+        if self.events > MAX_EVENTS or head.count(b"\n") > MAX_HEADERS:
+            raise h11.RemoteProtocolError("the request has too many chunks or headers")
+        return super().next_event()
+
+
 class _Protocol(H11Protocol, asyncio.BufferedProtocol):
     """Uvicorn's HTTP/1.1 protocol, with time limits and a fair queue.
 
@@ -80,6 +100,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
 
     def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: Connection) -> None:
         super().__init__(config, state, {"connection": connection})
+        self.conn: _Parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._shared = shared
         self._connection = connection
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -122,13 +143,12 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
         if self.transport.is_closing():
             return
         self.flow.resume_reading()
+        self.conn.events = 0
         super().handle_events()
         state = self.conn.their_state
         self._limit("head", REQUEST_SECONDS, is_waiting=state is h11.IDLE)
         self._limit("body", TRANSFER_SECONDS, is_waiting=state is h11.SEND_BODY)
-        if len(self.headers or ()) > MAX_HEADERS:
-            self.send_400_response("")
-        elif len(self.conn.trailing_data[0]) > MAX_HEAD_BYTES:
+        if len(self.conn.trailing_data[0]) > MAX_HEAD_BYTES:
             self._close(None)
         elif state is not h11.SEND_BODY:  # After a pipelined request or an Upgrade, uvicorn would miss a disconnect.
             self.flow.resume_reading()
@@ -197,7 +217,6 @@ async def serve_http(
         lifespan="off",
         proxy_headers=False,
         timeout_keep_alive=keep_alive_seconds,
-        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
         log_config=None,
         log_level="error",
         access_log=False,

@@ -48,7 +48,7 @@ _BROWSER_HEADERS: Final = frozenset({b"origin", b"sec-fetch-site"})
 _GATEWAY_HEADERS: Final = frozenset({b"x-forwarded-uri", b"x-forwarded-method", b"x-original-uri", b"x-original-url"})
 _REFUSALS: Final = {
     HTTPStatus.BAD_REQUEST: error_response(
-        InvalidToolCallError("the request is not valid HTTP/1.1, or its head is too large")
+        InvalidToolCallError("the request is not valid HTTP/1.1, or has too many headers or tiny chunks")
     ).body,
     HTTPStatus.REQUEST_TIMEOUT: error_response(
         PermitUnavailableError("the request did not reach the sidecar in time. Send it again")

@@ -55,7 +55,7 @@ loaded = {name.partition(".")[0] for name in {*sys.modules} - before if not name
 print(*loaded - sys.stdlib_module_names)
 """
     # msgspec uses typing_extensions only if that is installed.
-    assert {*run_python(program).split()} - {"typing_extensions"} == {"agent_consensus", "h11", "msgspec", "rfc8785"}
+    assert {*run_python(program).split()} - {"typing_extensions"} == {"agent_consensus", "msgspec", "rfc8785"}
 
 
 @pytest.mark.parametrize(

@@ -35,6 +35,7 @@ from replication.sidecar.callers import ListenerSettings, authenticate
 from replication.sidecar.server import MAX_BODY_BYTES
 
 CALL = {"tool": "pay", "arguments": {}}
+CHUNKED = b"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 class Host(NamedTuple):
@@ -187,9 +188,10 @@ def test_client_without_sidecar_fails_closed() -> None:
         http_request("/v1/permit", CALL, "Transfer-Encoding: gzip"),
         http_request("/v1/permit", CALL, "Transfer-Encoding : chunked"),
         http_request("/v1/permit", CALL, "Host: other"),
-        b"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nsecret\r\n",
+        CHUNKED + b"secret\r\n",
+        CHUNKED + b"1\r\n \r\n" * 1000 + b'1d\r\n{"tool":"pay","arguments":{}}\r\n0\r\n\r\n',
     ],
-    ids=range(24),
+    ids=range(25),
 )
 def test_malformed_or_ambiguous_request_gets_400_without_values(host: Host, request_bytes: bytes) -> None:
     reply = exchange(host.alice, request_bytes)
