@@ -79,10 +79,11 @@ class _Shared:
 
 
 class _Parser(h11.Connection):
-    """An h11 parser that refuses the requests which are slow to parse."""
+    """An h11 connection that refuses the requests which are slow to parse."""
 
     events = 0
     """The number of events in this turn."""
+    _head = b""
 
     def next_event(self) -> Any:
         self.events += 1
@@ -90,6 +91,13 @@ class _Parser(h11.Connection):
         if self.events > MAX_EVENTS or head.count(b"\n") > MAX_HEADERS:
             raise h11.RemoteProtocolError("the request has too many chunks or headers")
         return super().next_event()
+
+    def send(self, event: h11.Event) -> Any:
+        """Return the bytes of an event. A head waits for its body, because a second write wakes the client again."""
+        data, self._head = self._head + (super().send(event) or b""), b""
+        if isinstance(event, h11.Response):
+            data, self._head = b"", data
+        return data
 
 
 class _Protocol(H11Protocol, asyncio.BufferedProtocol):

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 ROUTES: Final[tuple[Route, ...]] = (*native.ROUTES, *hooks.ROUTES)
 """The routes of every listener, except those for forward authentication."""
 
+GC_THRESHOLD: Final = 20_000
+"""The number of new objects that starts a garbage collection. By default, concurrent calls scan each other's objects."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -44,6 +47,7 @@ async def serve(
         sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
         server = Server(Backend(gate, enforcer), ROUTES, tokens, max_open_requests)
         gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
+        gc.set_threshold(GC_THRESHOLD)
         _log.info("listening on %s", ", ".join(map(_describe, listeners)))
         await server.serve(sockets)
 
