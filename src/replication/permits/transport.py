@@ -47,6 +47,9 @@ calls that are out of step would never be batched. Any response ends the delay, 
 delay every later request.
 """
 
+GATHER_SECONDS: Final = 0.001
+"""The pause between concurrent requests that ends a batch. A batch shares one message and one signature per voter."""
+
 NOTICES_PER_TRANSCRIPT: Final = 2
 """The number of notices that a voter may send per transcript: one to enable uploads, and one to ask for a resend."""
 
@@ -146,6 +149,7 @@ class _VoterStream:
     async def _write(self, call: Any) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the error.
             while await self._should_send.wait():
+                await self._gather()
                 requests = self._take_batch()
                 message = RequestPermitsRequest(
                     requests=[request.line for request in requests], clock_skew_ms=self._skew_ms
@@ -162,6 +166,14 @@ class _VoterStream:
                     self._awaits_response = True
                 if requests or message.transcripts:
                     await call.write(message.SerializeToString())
+
+    async def _gather(self) -> None:
+        """Wait for up to `LINGER_SECONDS` while further requests keep arriving. A lone request never waits."""
+        gathered = 1
+        deadline = time.monotonic() + LINGER_SECONDS
+        while gathered < len(self.outbox) and time.monotonic() < deadline:
+            gathered = len(self.outbox)
+            await asyncio.sleep(GATHER_SECONDS)
 
     def _take_batch(self) -> list[PermitRequest]:
         digests = []
