@@ -283,19 +283,28 @@ def _reuse(address: _Address | None) -> socket.socket | None:
 
     If the sidecar closes the connection after this check, it sends status 408, after which a repeat is safe.
     """
-    with suppress(IndexError):
-        while True:
+    while True:
+        try:
             idle = _idle.pop()
-            connection = socket.socket(fileno=idle.descriptor)
-            if (idle.address, idle.process) == (address, os.getpid()) and time.monotonic() < idle.since + IDLE_SECONDS:
-                connection.setblocking(False)
-                with suppress(OSError):
-                    try:
-                        connection.recv(1)
-                    except BlockingIOError:  # The sidecar has neither closed the connection nor sent anything.
-                        return connection
-            connection.close()
-    return None
+        except IndexError:
+            return None
+        is_own = (idle.address, idle.process) == (address, os.getpid())
+        # An error means that the connection was reset, or that the program has closed all of its descriptors.
+        with suppress(OSError), ExitStack() as unless_usable:
+            connection = unless_usable.enter_context(socket.socket(fileno=idle.descriptor))
+            if is_own and time.monotonic() < idle.since + IDLE_SECONDS and _is_quiet(connection):
+                unless_usable.pop_all()
+                return connection
+
+
+def _is_quiet(connection: socket.socket) -> bool:
+    """Return whether the sidecar has neither closed a connection nor sent anything."""
+    connection.setblocking(False)
+    try:
+        connection.recv(1)
+    except BlockingIOError:
+        return True
+    return False
 
 
 # A child's copy would keep a connection open after its parent has died. A fork in C code skips this hook.

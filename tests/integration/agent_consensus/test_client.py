@@ -9,6 +9,7 @@ import asyncio
 import json
 import logging
 import os
+import select
 import signal
 import socket
 import threading
@@ -361,3 +362,55 @@ def test_decisions_outlast_an_outage_and_an_empty_long_poll(monkeypatch: pytest.
         assert next(PermitClient(address).decisions("agent-7")).status == "expired"
         with pytest.raises(PermitUnavailableError):
             next(PermitClient(address).decisions("agent-7", wait=False))
+
+
+@contextmanager
+def kept_connection(request_permit: Request) -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Yield a listener at `unix:s`, and its side of a connection that a client has used and kept."""
+    with ThreadPoolExecutor(1) as pool, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("s")
+        listener.listen()
+        listener.settimeout(10)
+        permit = pool.submit(request_permit, PermitClient("unix:s"))
+        with listener.accept()[0] as connection:
+            connection.settimeout(10)
+            connection.recv(2**16)
+            connection.sendall(ALLOWED.replace(b"\r\n", b"\r\nConnection: keep-alive\r\n", 1))
+            assert permit.result()
+            yield listener, connection
+
+
+def test_kept_connection_that_fails_after_the_request_is_not_repeated(request_permit: Request) -> None:
+    with kept_connection(request_permit) as (listener, connection), ThreadPoolExecutor(1) as pool:
+        permit = pool.submit(request_permit, PermitClient("unix:s"), conversation="c")
+        assert connection.recv(2**16).startswith(b"POST /v1/permit")
+        connection.close()
+        assert isinstance(permit.exception(10), PermitUnavailableError)
+        assert not select.select([listener], [], [], 0)[0]
+
+
+@pytest.mark.parametrize("event", ["closed", "unsolicited response", "old", "other process", "other address"])
+def test_kept_connection_that_is_unfit_is_replaced(
+    request_permit: Request, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    with kept_connection(request_permit) as (listener, connection), ThreadPoolExecutor(1) as pool:
+        Path("t").symlink_to("s")
+        actions: dict[str, Callable[[], object]] = {
+            "closed": connection.close,
+            "unsolicited response": lambda: connection.sendall(ALLOWED),
+            "old": lambda: monkeypatch.setattr(_http, "IDLE_SECONDS", 0),
+            "other process": lambda: monkeypatch.setattr(os, "getpid", lambda: 1),
+        }
+        actions.get(event, lambda: None)()
+        permit = pool.submit(request_permit, PermitClient("unix:t" if event == "other address" else "unix:s"))
+        with listener.accept()[0] as replacement:
+            replacement.sendall(refusal(403, "denied"))
+            assert isinstance(permit.exception(), PermitDeniedError)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_fork_gets_no_copy_of_a_kept_connection(request_permit: Request) -> None:
+    with kept_connection(request_permit):
+        if (child := os.fork()) == 0:
+            os._exit(len(_http._idle))
+        assert (os.waitpid(child, 0)[1], bool(_http._idle)) == (0, True)
