@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, provisioned_cluster
@@ -42,7 +42,6 @@ from tests.support.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
 from agent_consensus import PermitClient
 from replication._util.addresses import split_address
 from replication._util.listener import connection_limit
-from replication.policy.engine import PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
 
 PAUSE_SECONDS = 0.02
@@ -68,9 +67,11 @@ reason = "small"
 PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
 
 
-def spin_per_path(policy_input: PolicyInput) -> str:
-    """Allow a call after 0.7 ms of CPU time for each of its paths."""
-    deadline = time.thread_time() + 0.0007 * len(policy_input.evidence.get("request", {}).get("paths", ()))
+def spin_per_path(item: Any) -> str:
+    """Allow a call after 0.7 ms of CPU time for each of its paths, and approve a proposal."""
+    if not hasattr(item, "tool"):
+        return "approve"
+    deadline = time.thread_time() + 0.0007 * len(item.context["paths"])
     while time.thread_time() < deadline:
         pass
     return "allow"

@@ -121,7 +121,7 @@ class Server:
         exchange = _Exchange(scope, dict(scope["headers"]), listener, scope["raw_path"].decode())
         try:
             with suppress(asyncio.CancelledError):
-                await _send_response(exchange, await self._respond(exchange, receive), send)
+                await _send_response(exchange, await self._respond(exchange, receive), receive, send)
         finally:
             exchange.count(-exchange.counted_bytes)
 
@@ -201,7 +201,7 @@ class Server:
         return PermitUnavailableError(f"{problem}. Try again later")
 
 
-async def _send_response(exchange: _Exchange, response: Response, send: Send) -> None:
+async def _send_response(exchange: _Exchange, response: Response, receive: Receive, send: Send) -> None:
     # The server discards the unread rest of a refused request, but these headers make it unclear where that rest ends.
     is_unclear = b"expect" in exchange.headers or b"transfer-encoding" in exchange.headers
     headers = [
@@ -211,9 +211,12 @@ async def _send_response(exchange: _Exchange, response: Response, send: Send) ->
         (b"Connection", b"close" if is_unclear and not exchange.is_read else b"keep-alive"),
         *((name.encode(), value.encode("latin-1")) for name, value in response.headers.items()),
     ]
-    exchange.count(len(response.body))
+    exchange.count(len(response.body) - exchange.counted_bytes)  # The response replaces the request.
     await send({"type": "http.response.start", "status": int(response.status), "headers": headers})
     await send({"type": "http.response.body", "body": response.body, "more_body": True})
+    # Closing the connection while the client is still sending could make it miss the response.
+    while not (exchange.is_read or is_unclear):
+        exchange.is_read = not (await receive()).get("more_body")
     await send({"type": "http.response.body"})  # This waits until the client has taken the response.
 
 

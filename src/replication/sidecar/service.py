@@ -24,7 +24,7 @@ ROUTES: Final[tuple[Route, ...]] = (*native.ROUTES, *hooks.ROUTES)
 """The routes of every listener, except those for forward authentication."""
 
 GC_THRESHOLD: Final = 20_000
-"""The number of new objects that starts a garbage collection. By default, concurrent calls scan each other's objects."""
+"""The number of new objects that starts a garbage collection. Concurrent calls exceed the default all the time."""
 
 _log = logging.getLogger(__name__)
 

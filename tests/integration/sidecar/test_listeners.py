@@ -208,6 +208,10 @@ def test_request_inside_the_body_of_a_refused_request_is_not_served(host: Host, 
     assert statuses == (["401", "404"] if header == "A: b" else ["401"])
 
 
+def test_refusal_reaches_a_client_that_first_sends_its_whole_body(host: Host) -> None:
+    assert ask(host.shared, "/v1/permit", bytes(MAX_BODY_BYTES), "Connection: close").status == 401
+
+
 def test_server_supports_chunks_continue_and_pipelining(host: Host) -> None:
     head = b"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
     with connect(host.alice) as connection:
