@@ -11,7 +11,7 @@ import asyncio
 import re
 import socket
 import ssl
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -66,14 +66,14 @@ class _Shared:
     identify: Callable[[Connection, bytes], str]
     refusals: Mapping[HTTPStatus, bytes]
     buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(READ_BYTES)))
-    queues: dict[str, deque[Callable[[], None]]] = field(default_factory=dict)
-    """The waiting steps of each client that has had its turn in this iteration of the event loop."""
+    queues: dict[str, OrderedDict[_Protocol, None]] = field(default_factory=dict)
+    """The waiting connections of each client that has had its turn in this iteration of the event loop."""
 
     def take_turn(self, client: str) -> None:
-        """Run a client's next step, and leave its other steps for later iterations."""
+        """Parse the data of a client's next connection, and leave its other connections for later iterations."""
         if self.queues[client]:
             asyncio.get_running_loop().call_soon(self.take_turn, client)
-            self.queues[client].popleft()()
+            self.queues[client].popitem(last=False)[0].parse()
         else:
             del self.queues[client]
 
@@ -111,6 +111,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
         self.conn: _Parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._shared = shared
         self._connection = connection
+        self._queue = OrderedDict[_Protocol, None]()
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -121,6 +122,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._unset_keepalive_if_required()  # After a reset, uvicorn's timer would keep the buffers in memory.
+        self._queue.pop(self, None)  # Evicted connections would otherwise pile up in the queue.
         for timer in self._timers.values():
             timer.cancel()
         self._connection.on_lost()
@@ -140,14 +142,17 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
         client = self._connection.holder
         if not self.conn.trailing_data[0]:
             return
-        if client in self._shared.queues:
+        has_had_turn = client in self._shared.queues
+        self._queue.pop(self, None)
+        self._queue = self._shared.queues.setdefault(client, OrderedDict())
+        self._queue[self] = None
+        if has_had_turn:
             self.flow.pause_reading()
-            self._shared.queues[client].append(self._parse)
         else:
-            self._shared.queues[client] = deque([self._parse])
             self._shared.take_turn(client)
 
-    def _parse(self) -> None:
+    def parse(self) -> None:
+        """Parse the received data, and apply the limits to what remains unfinished."""
         if self.transport.is_closing():
             return
         self.flow.resume_reading()
@@ -184,7 +189,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
         self._close(HTTPStatus.REQUEST_TIMEOUT if self.conn.our_state is h11.IDLE else None)
 
     def _close(self, status: HTTPStatus | None) -> None:
-        if status in self._shared.refusals and not self.transport.is_closing():
+        if status and status in self._shared.refusals and not self.transport.is_closing():
             body = self._shared.refusals[status]
             head = f"HTTP/1.1 {status:d} {status.phrase}\r\nContent-Type: application/json\r\nConnection: close"
             self.transport.write(f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)

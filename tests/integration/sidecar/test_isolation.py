@@ -233,6 +233,20 @@ def test_connection_flood_leaves_other_agent_connected(
     run(tmp_path, scenario)
 
 
+def test_connection_evicted_before_its_turn_frees_its_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stalled: list[Any] = []
+    monkeypatch.setattr(server, "connection_limit", lambda _: 32)
+    monkeypatch.setattr(http._Shared, "take_turn", lambda shared, client: stalled.append(shared.queues[client]))
+
+    async def scenario(bench: Bench) -> None:
+        call = bench.call("eve")
+        readers = [await bench.send(call) for _ in range(100)]
+        await asyncio.gather(*(reader.read() for reader in readers[:60]), return_exceptions=True)
+        assert 0 < len(stalled[0]) <= 40
+
+    run(tmp_path, scenario)
+
+
 @pytest.mark.parametrize("kind", ["silent", "idle", "head", "second head", "body", "chunk"])
 def test_unfinished_request_is_closed_and_gets_408_only_if_it_is_safe_to_repeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
