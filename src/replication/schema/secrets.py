@@ -234,6 +234,8 @@ def mask_value(value: Any, found: list[str] | None = None) -> Any:
 
 def _may_change(raw: bytes) -> bool:
     """Return whether masking could change JSON. One pattern for all markers can take 100 times as long as parsing."""
+    if raw == b"{}":  # Most calls have an empty context and an empty request.
+        return False
     return any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)
 
 
