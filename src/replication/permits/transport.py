@@ -170,8 +170,9 @@ class _VoterStream:
     async def _gather(self) -> None:
         """Wait for up to `LINGER_SECONDS` while further requests keep arriving. A lone request never waits."""
         gathered = 1
-        deadline = time.monotonic() + LINGER_SECONDS
-        while gathered < len(self.outbox) and time.monotonic() < deadline:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + LINGER_SECONDS
+        while gathered < len(self.outbox) and clock() < deadline:
             gathered = len(self.outbox)
             await asyncio.sleep(GATHER_SECONDS)
 

@@ -104,7 +104,7 @@ Headers = Sequence[tuple[bytes, bytes]]
 
 
 def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> str:
-    """Return the account in whose turn unparsed data is parsed, or an empty string. This authenticates nobody."""
+    """Return the account in whose turn unparsed data is parsed, or an empty string. This is no authentication."""
     if not listener.needs_token:
         return listener.agent or EVERY_TARGET
     token = TOKEN.search(data.decode("latin-1"))
