@@ -215,6 +215,13 @@ def test_conversation_whose_index_outgrows_the_step_budget_leaves_the_node() -> 
     assert evaluations[-1] is None
 
 
+def test_call_with_a_chosen_sub_agent_gets_the_file_of_the_fixed_name() -> None:
+    files = {"strict": 'agents = ["shop"]\n[tools.pay]\ndeny = true', "lax": 'agents = ["shop/lax"]'}
+    evaluation = FilePolicy(parse_policy(files)).evaluate_inline(encoded_call("pay", {}, agent="shop/lax"))
+    assert evaluation is not None
+    assert evaluation.answer is Answer.DENY
+
+
 def with_rules(*conditions: str) -> Evaluation | None:
     policy = policy_of(f"[tools.act]\ncontent = ['*']\ndeny = {json.dumps(conditions)}\n")
     return policy.evaluate_inline(encoded_call("act", {"a": 1}))

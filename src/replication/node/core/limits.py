@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import lru_cache
 from heapq import nlargest
 from typing import Final
 
@@ -28,6 +29,7 @@ from replication.schema.permits import PermitRequest
 from replication.schema.records import MAX_CHARGES, Charge, format_amount
 
 MAX_LISTED_VALUES: Final = 10
+MAX_CACHED_CALLS: Final = 4096
 
 _FULL: Final = "has too many values of per to count another"
 
@@ -51,6 +53,11 @@ class Limits:
         """Switch to other policy files."""
         self._set = policy_set or PolicySet(())
         self.limits = [limit for file in self._set.files for limit in compile_limits(file)]
+        self._covering = lru_cache(MAX_CACHED_CALLS)(self._find_covering)
+
+    def _find_covering(self, account: str, tool: str) -> list[Limit]:
+        file = self._set.select(account)
+        return [limit for limit in self.limits if limit.file is file and restricts(limit.tools, tool)]
 
     @property
     def enforced(self) -> list[Limit]:
@@ -59,8 +66,7 @@ class Limits:
 
     def charges(self, request: PermitRequest, totals: Totals) -> list[tuple[Limit, Charge]]:
         """Return each limit that covers a call with the call's charge, or raise `AmountError`."""
-        file = self._set.select(request.account)
-        covering = [limit for limit in self.limits if limit.file is file and restricts(limit.tools, request.tool)]
+        covering = self._covering(request.account, request.tool)
         if len(covering) > MAX_CHARGES:
             raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
         if len(self._values) >= 2 * MAX_BUCKETS:
@@ -83,7 +89,7 @@ class Limits:
             totals: The current totals.
             is_charged: Whether the totals include this request already, because it was sent again.
         """
-        if not self.limits or evaluation.answer not in (Answer.ALLOW, Answer.REVIEW):
+        if not self._covering(request.account, request.tool) or evaluation.answer not in (Answer.ALLOW, Answer.REVIEW):
             return evaluation
         try:
             charges = self.charges(request, totals)

@@ -315,7 +315,7 @@ def _arguments(arguments: Mapping[str, Any]) -> Iterator[_Argument]:
         if _is_text(value):
             if value:
                 yield _Argument(root, name, value, siblings)
-        elif isinstance(value, Mapping):
+        elif isinstance(value, dict):
             for key, member in zip(map(str, value), value.values(), strict=True):
                 pending.append((root or key, key, member, value))
                 if "/" in key or key.startswith(".") or is_rooted(key):

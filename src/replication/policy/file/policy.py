@@ -22,7 +22,6 @@ from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerEr
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
 from replication.policy.checks.origin import OriginCheck, Origins
-from replication.policy.checks.paths import PATHS
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import EncodedCall, PolicyInput, ProposalInput, ToolCallInput, import_function
 from replication.policy.evaluation import Answer, Evaluation
@@ -101,7 +100,7 @@ class FilePolicy:
             with _cpu_limit(self._rules_cpu_seconds):
                 return NO_MATCH if self._proposals is None else self._proposals.evaluate(policy_input)
         report = Report()
-        return self._select(policy_input, report).evaluate(policy_input, report)
+        return self._select(policy_input.account, report).evaluate(policy_input, report)
 
     def evaluate_inline(self, encoded: EncodedCall) -> Evaluation | None:
         """Return what `evaluate` returns for a tool call, or None if the call could keep a node's own process busy.
@@ -111,21 +110,21 @@ class FilePolicy:
         request = encoded.request
         if len(request.arguments) + len(request.context) + len(request.request) > INLINE_INPUT_BYTES:
             return None
-        call = encoded.decode()
         report = Report(inline=InlineBudget())
-        policy = self._select(call, report)
+        policy = self._select(request.account, report)
+        if policy.restrictions_of(request.tool).needs_worker:
+            return None
         try:
-            policy.require_ordinary(call)
-            return cast("Evaluation", policy.evaluate(call, report))
+            return cast("Evaluation", policy.evaluate(encoded.decode(), report))
         except NeedsWorkerError:
             return None
 
-    def _select(self, call: ToolCallInput, report: Report) -> _AgentPolicy:
-        if (file := self._set.select(call.account)) is not None:
+    def _select(self, agent: str, report: Report) -> _AgentPolicy:
+        if (file := self._set.select(agent)) is not None:
             return self._policies[file]
         # The checks still run. Otherwise a missing file would turn a denial into a review.
-        reason = f"no policy file applies to the agent {call.account}; write one with `acp policy draft`"
-        report.findings.append(Finding(POLICY, reason))
+        missing = Finding(POLICY, f"no policy file applies to the agent {agent}; write one with `acp policy draft`")
+        report.findings.append(missing)
         return self._empty
 
     def limit_caches(self, max_bytes: int) -> None:
@@ -138,10 +137,10 @@ class _Restrictions:
     """The statements about a tool that only tighten, and that a changed declaration therefore does not remove."""
 
     rules: list[Rule]
-    is_linear: bool
-    rule_characters: int
     shell: frozenset[str]
     sql: frozenset[str]
+    is_linear: bool
+    needs_worker: bool
 
 
 class _CachedLabeling:
@@ -170,23 +169,22 @@ class _AgentPolicy:
         self._arguments = ArgumentChecks((*paths, *file.content.protected_paths))
         self._custom_checks = _import_checks(file)
         self._judge = _load_judge(file)
-        self._restrictions_of = lru_cache(MAX_CACHED_TOOLS)(self._find_restrictions)
-
-    def require_ordinary(self, call: ToolCallInput) -> None:
-        """Raise `NeedsWorkerError` if a call needs a costly rule or a parser. That is known before any other work."""
-        declared = self._restrictions_of(call.tool)
-        if not declared.is_linear or declared.rule_characters > INLINE_RULE_CHARACTERS:
-            raise NeedsWorkerError
-        labels = self._labeling.labels_of(call.tool)
-        # Without the paths, the inspection only classifies the arguments, and stops at the first command or query.
-        list(self._inspect(call, replace(labels, skip=labels.skip | {PATHS}), InlineBudget()))
+        self.restrictions_of = lru_cache(MAX_CACHED_TOOLS)(self._find_restrictions)
 
     def evaluate(self, call: ToolCallInput, report: Report) -> Evaluation | Awaitable[Evaluation]:
+        # The arguments come first, so that a node finds a command or a query before it has done any other work.
+        stated_labels = self._labeling.labels_of(call.tool)
+        arguments = self._check_arguments(call, stated_labels, report.inline)
         origins = self._check_origins(call, report)
         labels = origins.labels
+        if labels != stated_labels:  # The tool's declaration has changed.
+            arguments = self._check_arguments(call, labels, report.inline)
         report.invalid += self._missing_input(call, labels)
         self._apply_rules(call, origins, report)
-        self._check_arguments(call, origins, report)
+        if "secrets" not in labels.skip:
+            budget = Budget(inline=report.inline)
+            report.run("secrets", lambda: check_secrets(call.arguments, origins.unknown, origins.traced, budget))
+        report.include(arguments)
         # Skip the custom checks and the judge if the call is already denied or invalid. They have no budget, and a
         # timeout would replace that answer with an error.
         for name, function in self._custom_checks.items():
@@ -232,7 +230,7 @@ class _AgentPolicy:
     def _apply_rules(self, call: ToolCallInput, origins: Origins, report: Report) -> None:
         if self._file.unlabeled == "deny" and origins.is_untrusted and not origins.labels.is_labeled:
             report.findings.append(_UNLABELED)
-        declared = self._restrictions_of(call.tool)
+        declared = self.restrictions_of(call.tool)
         if declared.rules:
             variables = {
                 "args": call.arguments,
@@ -247,36 +245,25 @@ class _AgentPolicy:
             with _cpu_limit(0.0 if declared.is_linear else self._cpu_seconds):
                 apply_rules(declared.rules, variables, call.opaque, report)
 
-    def _check_arguments(self, call: ToolCallInput, origins: Origins, report: Report) -> None:
-        labels = origins.labels
-        if "secrets" not in labels.skip:
-            budget = Budget(inline=report.inline)
-            report.run("secrets", lambda: check_secrets(call.arguments, origins.unknown, origins.traced, budget))
-        report.run("arguments", lambda: self._inspect(call, labels, report.inline))
-
-    def _inspect(self, call: ToolCallInput, labels: Labels, inline: InlineBudget | None) -> Iterator[Finding]:
-        declared = self._restrictions_of(call.tool)
-        return self._arguments.inspect(
-            call.tool,
-            call.arguments,
-            call.request,
-            reads=labels.reads,
-            shell=declared.shell,
-            sql=declared.sql,
-            skip=labels.skip,
-            budget=Budget(inline=inline),
+    def _check_arguments(self, call: ToolCallInput, labels: Labels, inline: InlineBudget | None) -> Report:
+        declared = self.restrictions_of(call.tool)
+        inspect = partial(
+            self._arguments.inspect, call.tool, call.arguments, call.request, budget=Budget(inline=inline)
         )
+        report = Report()
+        report.run(
+            "arguments", lambda: inspect(reads=labels.reads, shell=declared.shell, sql=declared.sql, skip=labels.skip)
+        )
+        return report
 
     def _find_restrictions(self, tool: str) -> _Restrictions:
         tables = {name: table for name, table in self._file.tools.items() if restricts(name, tool)}
         rules = [rule for rule in self.rules if rule.table in tables]
-        return _Restrictions(
-            rules,
-            all(rule.when.is_linear for rule in rules),
-            sum(len(rule.when.source) for rule in rules),
-            frozenset(table.shell for table in tables.values() if table.shell),
-            frozenset(table.sql for table in tables.values() if table.sql),
-        )
+        shell = frozenset(table.shell for table in tables.values() if table.shell)
+        sql = frozenset(table.sql for table in tables.values() if table.sql)
+        is_linear = all(rule.when.is_linear for rule in rules)
+        is_cheap = is_linear and sum(len(rule.when.source) for rule in rules) <= INLINE_RULE_CHARACTERS
+        return _Restrictions(rules, shell, sql, is_linear, needs_worker=bool(shell or sql) or not is_cheap)
 
 
 def _is_short_name(name: str) -> bool:

@@ -51,6 +51,13 @@ class Report:
         except BaseException as error:  # including SystemExit, and panics of native parsers
             self.add_failure(name, error)
 
+    def include(self, other: Report) -> None:
+        """Add what `run` has recorded in another report."""
+        self.findings += other.findings
+        self.invalid += other.invalid
+        self.failures += other.failures
+        self.diagnostics += other.diagnostics
+
     def add_failure(self, name: str, error: BaseException) -> None:
         """Record that a check could not finish."""
         if isinstance(error, KeyboardInterrupt | NeedsWorkerError):

@@ -72,6 +72,11 @@ CASES = {
     "opaque context": (PAY + 'deny = "context.p == 1"', call(facts={"context": {"p": LARGE}}), "invalid"),
     "over budget": (PAY + 'shell = "note"', call(note="a;" * 29_000), "invalid"),
     "changed tool loses skip": (PAY + f'pin = "sha256:{"0" * 64}"\nskip = ["origin"]', call(), "review"),
+    "changed tool skips no check of arguments": (
+        PAY + f'pin = "sha256:{"0" * 64}"\nskip = ["paths"]',
+        call(ASKED, path="/srv/cluster/a"),
+        "deny",
+    ),
     "changed tool keeps rules": (PAY + f'pin = "sha256:{"0" * 64}"\ndeny = true', call(), "deny"),
     "proposal rule": ('[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "x"', call(), "review"),
     "proposal": ('[tools."*"]\ndeny = true', ProposalInput("v", "release", "shop", {}, True, 0, 0, 0, "v"), "none"),
