@@ -28,7 +28,7 @@ def encoded_call(
     permit_request = PermitRequest(
         "0" * 64, "enforcer", agent, tool, raw_arguments, raw_context, "1", 0, request=raw_request
     )
-    return EncodedCall(permit_request, "node-1", 0, transcript)
+    return EncodedCall.of(permit_request, "node-1", 0, transcript)
 
 
 def evaluate_now(policy: Policy, worker_input: WorkerInput) -> Evaluation:

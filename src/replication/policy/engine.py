@@ -17,7 +17,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, NotRequired, TypeAlias, TypedDict, cast
 
-from msgspec import Struct, json, structs
+from msgspec import Raw, Struct, json, structs
 
 from agent_consensus.formats.tags import ValuePath, plain_view
 from agent_consensus.formats.transcripts import Transcript
@@ -119,50 +119,58 @@ class ToolCallInput:
 
 
 class EncodedCall(Struct, frozen=True, array_like=True):
-    """A tool call on its way to a policy. Its values stay JSON, which takes a known amount of memory in a queue.
+    """A `ToolCallInput` on its way to a policy. Its values stay JSON, whose size in a queue is known."""
 
-    Attributes:
-        request: The permit request, which has passed `check_contents`, with its secrets in place of their masks.
-    """
-
-    request: PermitRequest
+    tool: str
+    arguments: Raw
+    context: Raw
+    request: Raw
+    transcript: Transcript | None
+    agent: str
+    account: str
+    enforcer: str
+    conversation: str
+    call_id: str
+    created_ms: int
     voter: str
-    refusals: int = 0
-    transcript: Transcript | None = None
+    refusals: int
 
     @classmethod
     def of(
         cls, request: PermitRequest, voter: str, refusals: int = 0, transcript: Transcript | None = None
     ) -> EncodedCall:
-        """Return the call of a masked request. `refusals` is the number of the account's recent denials."""
-        return cls(structs.replace(request, **request.originals), voter, refusals, transcript)
-
-    def decode(self) -> ToolCallInput:
-        """Return the call as every kind of policy receives it."""
-        request = self.request
-        encoded_arguments = json.decode(request.arguments)
-        views = {
-            "args": plain_view(encoded_arguments),
-            "context": plain_view(json.decode(request.context)),
-            "request": plain_view(json.decode(request.request)),
-        }
-        return ToolCallInput(
-            request.tool,
-            views["args"].arguments,
-            transcript=self.transcript,
-            context=views["context"].arguments,
-            request=views["request"].arguments,
+        """Return the call of a request that has passed `check_contents`, with its secrets in place of their masks."""
+        values = {"arguments": request.arguments, "context": request.context, "request": request.request}
+        return cls(
+            tool=request.tool,
+            **values | request.originals,
+            transcript=transcript,
             agent=request.agent,
             account=request.account,
             enforcer=request.enforcer,
             conversation=request.conversation,
             call_id=request.call_id,
             created_ms=request.requested_ms,
-            voter=self.voter,
-            refusals=self.refusals,
-            encoded_arguments=encoded_arguments,
-            opaque=tuple((name, *path) for name, view in views.items() for path in sorted(view.opaque)),
+            voter=voter,
+            refusals=refusals,
         )
+
+    def decode(self) -> ToolCallInput:
+        """Return the call as every kind of policy receives it."""
+        encoded_arguments = json.decode(self.arguments)
+        views = {
+            "args": plain_view(encoded_arguments),
+            "context": plain_view(json.decode(self.context)),
+            "request": plain_view(json.decode(self.request)),
+        }
+        decoded_fields = {
+            "arguments": views["args"].arguments,
+            "context": views["context"].arguments,
+            "request": views["request"].arguments,
+            "encoded_arguments": encoded_arguments,
+            "opaque": [(name, *path) for name, view in views.items() for path in sorted(view.opaque)],
+        }
+        return ToolCallInput(**structs.asdict(self) | decoded_fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,7 +422,7 @@ class PolicyErrorLog:
             return
         summary = errors[0].summary if errors[0].rule is None else f"{errors[0].rule}: {errors[0].summary}"
         if isinstance(worker_input, EncodedCall):
-            proposer, action, target = worker_input.request.enforcer, PERMIT, worker_input.request.agent
+            proposer, action, target = worker_input.enforcer, PERMIT, worker_input.agent
         else:
             proposer, action, target = worker_input.proposer, worker_input.action, worker_input.target
         if proposer != PROBE_NAME:  # `acp doctor` reports the failure of its own probe.

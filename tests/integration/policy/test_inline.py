@@ -153,6 +153,7 @@ def test_ordinary_call_is_evaluated_inline(node: FilePolicy, worker: Worker, cal
         after(ASKED, "other", value="rm -rf /"),
         after(ASKED, "console", body="ls"),
         after(ASKED, "run_python", code="print(1)"),
+        after(ASKED, "bash"),
         after(ASKED, "other", sql="select 1"),
         after(ASKED, "scan", to="anna"),
         after(ASKED, body="x" * 4096),

@@ -282,6 +282,11 @@ class _Inspection:
             yield finding
 
 
+def takes_code(tool: str) -> bool:
+    """Return whether the name of a tool suggests that most of its calls have a command, code or SQL."""
+    return not _words(tool).isdisjoint(_RUNNING_TOOLS | _SQL_TOOLS)
+
+
 @lru_cache(maxsize=64)
 def _sensitive_paths(protected_paths: tuple[str, ...], sidecar_dir: str) -> SensitivePaths:
     return SensitivePaths((*protected_paths, sidecar_dir))

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
 from replication.errors import OperatorError
-from replication.policy.checks.argument_checks import ArgumentChecks
+from replication.policy.checks.argument_checks import ArgumentChecks, takes_code
 from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
@@ -107,12 +107,11 @@ class FilePolicy:
 
         The policy must have neither a custom check nor a judge.
         """
-        request = encoded.request
-        if len(request.arguments) + len(request.context) + len(request.request) > INLINE_INPUT_BYTES:
+        if len(encoded.arguments) + len(encoded.context) + len(encoded.request) > INLINE_INPUT_BYTES:
             return None
         report = Report(inline=InlineBudget())
-        policy = self._select(request.account, report)
-        if policy.restrictions_of(request.tool).needs_worker:
+        policy = self._select(encoded.account, report)
+        if policy.restrictions_of(encoded.tool).needs_worker:
             return None
         try:
             return cast("Evaluation", policy.evaluate(encoded.decode(), report))
@@ -263,7 +262,8 @@ class _AgentPolicy:
         sql = frozenset(table.sql for table in tables.values() if table.sql)
         is_linear = all(rule.when.is_linear for rule in rules)
         is_cheap = is_linear and sum(len(rule.when.source) for rule in rules) <= INLINE_RULE_CHARACTERS
-        return _Restrictions(rules, shell, sql, is_linear, needs_worker=bool(shell or sql) or not is_cheap)
+        needs_parser = bool(shell or sql) or takes_code(tool)
+        return _Restrictions(rules, shell, sql, is_linear, needs_worker=needs_parser or not is_cheap)
 
 
 def _is_short_name(name: str) -> bool:

@@ -111,7 +111,7 @@ def test_file_policy_with_a_chosen_sub_agent_uses_the_file_of_the_fixed_name() -
     files = {"strict": f'agents = ["shop"]\n{PAY}deny = true', "lax": f'agents = ["shop/lax"]\n{PAY}'}
     chosen = encoded_call("pay", {"to": "anna"}, INJECTED, agent="shop/lax")
     assert evaluate(files, chosen).answer is Answer.DENY
-    fixed = structs.replace(chosen, request=structs.replace(chosen.request, fixed_parts=2))
+    fixed = structs.replace(chosen, account="shop/lax")
     assert evaluate(files, fixed).answer is Answer.ALLOW
 
 
