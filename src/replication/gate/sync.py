@@ -19,9 +19,9 @@ from typing import Final
 
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
-from replication.errors import CallerError, RemoteError, ReplicationError
+from replication.errors import CallerError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListUnusableError, age_seconds, preference, require_fresh
-from replication.gate.sources import WAIT_SECONDS, DirectorySource, StatusListSource
+from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
 from replication.schema.status_list import Item, PendingAction, Split
 from replication.verify import EpochChain
@@ -275,9 +275,6 @@ class StatusListSync:
                 _log.warning("cannot get the status list from %s: %.300s", progress.source.name, error)
             progress.problem = str(error) or repr(error)
             await progress.source.reset()
-            # The node has too many followers. Thousands that retry at the usual rate would take all of its time.
-            if isinstance(error, RemoteError) and error.reason == "TOO_MANY_STREAMS":
-                await asyncio.sleep(WAIT_SECONDS)
         else:
             if progress.problem:
                 _log.info("%s is serving the status list again", progress.source.name)

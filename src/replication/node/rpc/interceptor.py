@@ -43,7 +43,6 @@ from replication._util.ratelimit import RateLimiter
 from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
-from replication.api.messages import GetStatusListFileRequest
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
 from replication.crypto.pki import check_certificate, load_chain, verified_path
 from replication.crypto.revocation import certificate_entries, revocation_entries
@@ -60,7 +59,6 @@ from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.setup.directory import TlsFiles
-from replication.verify.status_list import HEAD_FILE
 
 if TYPE_CHECKING:
     from replication.node.rpc.pinned_keys import PinnedKeys
@@ -149,9 +147,7 @@ class _Slots:
         account = caller.account
         in_use = self._counts[account]
         is_client = not caller.voter_key
-        has_room = in_use < share.per_client and self._total < (
-            share.ceiling if in_use < share.guaranteed else share.total
-        )
+        has_room = in_use < share.guaranteed or (in_use < share.per_client and self._total < share.total)
         if not (has_room if is_client else in_use < share.per_voter):
             raise RequestRejectedError(
                 self._reason,
@@ -214,12 +210,6 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             RpcReason.TOO_MANY_STREAMS,
             replace(quotas.PERMIT_STREAMS, total=max(quotas.PERMIT_STREAMS.total, connections)),
             "Run fewer replicas under this name.",
-        )
-        self._followers = _Slots(
-            "followers of the status list",
-            RpcReason.TOO_MANY_STREAMS,
-            quotas.FOLLOWERS,
-            "Above about 600 sidecars, publish the list on a mirror, and start each sidecar with --follow URL.",
         )
         self._cpu_limiter = quotas.CpuLimiter()
         self._abandoned = RateLimiter(quotas.ABANDONED_PER_SECOND, quotas.ABANDONED_BURST)
@@ -392,11 +382,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         stream: bool,
     ) -> Any:
         async def handle(request: Any, context: Context) -> Any:
-            parsed = _parsed(request, parse)
-            is_poll = isinstance(parsed, GetStatusListFileRequest) and parsed.name == HEAD_FILE
-            if is_poll and (caller := caller_of(context)).identity.role is Role.ENFORCER:  # A publisher is a viewer.
-                self._followers.take(caller, context)
-            response = await inner(parsed, context)
+            response = await inner(_parsed(request, parse), context)
             if serialize is None:  # The handler has written its responses.
                 return response
             encoded = serialize(response)

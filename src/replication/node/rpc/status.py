@@ -146,8 +146,7 @@ class RpcReason(StrEnum):
     TOO_MANY_STREAMS = "TOO_MANY_STREAMS"
     """The caller has too many open streams on this node.
 
-    Close unused streams, or use another node. If too many sidecars follow the node's status list, let them follow a
-    mirror with `--follow URL`.
+    Close unused streams, or use another node.
     """
 
     TOO_MANY_PENDING = "TOO_MANY_PENDING"

@@ -12,7 +12,6 @@ wait or are rejected without affecting other callers.
 | Abandoned calls | `ABANDONED_PER_SECOND` | The caller's connections are closed |
 | Concurrent calls | `CALLS` | TOO_MANY_CALLS |
 | Concurrent streams | `STREAMS`, `PERMIT_STREAMS` | TOO_MANY_STREAMS |
-| Sidecars that follow the node's status list | `FOLLOWERS` | TOO_MANY_STREAMS |
 | Incoming requests | `MAX_CONCURRENT_RECEIVES`, `RECEIVE_SECONDS` | Further requests stay unread |
 | Unread responses | `UNREAD_BYTES` | Further reads wait (`ReadScheduler`) |
 | Database read time | Fair queuing in slices of `READ_SLICE_NS` | Further reads wait (`ReadScheduler`) |
@@ -40,7 +39,6 @@ Responses have these maximum sizes:
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context, ContextVar
@@ -66,14 +64,12 @@ class ConcurrencyQuota:
         guaranteed: The number that every client may use regardless of `total`.
         total: The limit for all clients together.
         per_voter: The limit for one voter. It is separate, so that clients cannot lock voters out.
-        ceiling: The number for all clients together at which `guaranteed` no longer applies.
     """
 
     per_client: int
     guaranteed: int
     total: int
     per_voter: int
-    ceiling: float = math.inf
 
 
 CALLS: Final = ConcurrencyQuota(per_client=512, guaranteed=16, total=2048, per_voter=64)
@@ -96,13 +92,6 @@ PERMIT_STREAMS: Final = ConcurrencyQuota(per_client=128, guaranteed=8, total=204
 
 One client's limit fits 100 replicas during a rolling update. A node raises the total to its connection limit, so
 that it exceeds the sidecars that can connect.
-"""
-
-FOLLOWERS: Final = ConcurrencyQuota(per_client=128, guaranteed=1, total=728, per_voter=0, ceiling=760)
-"""The limits on the sidecars that wait for the next status list. Further sidecars must follow a mirror.
-
-Each takes a second connection, and about 0.2 ms of CPU time per second. The total fits 600 sidecars beside one client
-that floods the node. At the ceiling, a node with the default memory does not yet evict connections.
 """
 
 MAX_CONCURRENT_RECEIVES: Final = 4
