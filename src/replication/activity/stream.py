@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from msgspec import MsgspecError, msgpack
 
 from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import cancel_all
 from replication.activity.calls import Call, CallFilter, follow_calls
 from replication.activity.decisions import POLL_SECONDS, VerifiedDecision, follow_decisions
 from replication.client import AsyncClient
@@ -134,9 +135,7 @@ class DecisionLog:
                 if finished == readers:
                     return
         finally:
-            for reader in readers:
-                reader.cancel()
-            await asyncio.gather(*readers, return_exceptions=True)
+            await cancel_all(readers)
 
     def _start(self, reader: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(reader)

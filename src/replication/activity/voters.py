@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from replication._util.codec import MalformedError
+from replication._util.tasks import cancel_all
 from replication.api.messages import Request
 from replication.client.async_client import AsyncClient
 from replication.errors import RemoteError, ResponseError, UnavailableError, UnknownNodeError, VerificationError
@@ -129,9 +130,7 @@ class VoterPanel:
                 await asyncio.wait(pending, timeout=max(time.monotonic() - started, MIN_GRACE_SECONDS))
             await asyncio.gather(*(self._await_late(voter, task) for voter, task in tasks.items()))
         finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
+            await cancel_all(tasks.values())
 
     async def _await_late(self, voter: str, task: asyncio.Task[None]) -> None:
         if not task.done():

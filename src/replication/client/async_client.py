@@ -20,6 +20,7 @@ from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.names import is_family
 from replication._util.codec import encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
+from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
 from replication.api import convert, messages
 from replication.api.messages import (
@@ -1043,9 +1044,7 @@ class AsyncClient:
         try:
             done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(tasks)
         if not done:  # All known voters may have left, but a configured endpoint may report newer ones.
             with suppress(RemoteError, ResponseError, VerificationError):
                 await self.follow_epochs(epochs, timeout_seconds=FINAL_QUERY_SECONDS)

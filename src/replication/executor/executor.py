@@ -24,6 +24,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from replication._util.limits import truncate_text
+from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
 from replication.api.messages import ExecutionOutcome
 from replication.client.async_client import AsyncClient
@@ -221,9 +222,7 @@ class Executor:
                 except ReplicationError as error:
                     last_error = str(error)
         finally:
-            for fetch in fetches:
-                fetch.cancel()
-            await asyncio.gather(*fetches, return_exceptions=True)
+            await cancel_all(fetches)
         logger.warning("Cannot execute %s yet: %s", pending.proposal_id, last_error)
         return None
 

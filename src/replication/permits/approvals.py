@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from replication._util.codec import decode, encode
+from replication._util.tasks import cancel_all, ignore_error, keep
 from replication.api import messages
 from replication.api.messages import ApprovalStatus, Decision
 from replication.client.config import Endpoint
@@ -90,9 +91,7 @@ class Approvals:
 
     async def close(self) -> None:
         """Cancel the RPCs whose responses are no longer needed."""
-        for rpc in self._rpcs:
-            rpc.cancel()
-        await asyncio.gather(*self._rpcs, return_exceptions=True)
+        await cancel_all(self._rpcs)
 
     async def request(self, permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
         """Submit a call unless it was submitted before, and return its status.
@@ -117,11 +116,6 @@ class Approvals:
         """Withdraw a call, and return its status."""
         return await self._ask(lambda: messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
 
-    def _forget(self, rpc: asyncio.Task[ApprovalStatus]) -> None:
-        self._rpcs.discard(rpc)
-        if not rpc.cancelled():
-            rpc.exception()  # Otherwise asyncio logs the error of an RPC whose response was no longer needed.
-
     async def _ask(self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
         clock = asyncio.get_running_loop().time
         deadline = clock() + SUBMISSION_SECONDS
@@ -137,9 +131,8 @@ class Approvals:
         async def call_voter(voter: Voter) -> ApprovalStatus:
             endpoint = Endpoint(voter.address, voter.id)
             calling = self._transport.call_once(endpoint, build(), APPROVAL_REQUEST_SECONDS + wait_seconds)
-            rpc: asyncio.Task[ApprovalStatus] = asyncio.create_task(calling)
-            self._rpcs.add(rpc)
-            rpc.add_done_callback(self._forget)
+            rpc = keep(self._rpcs, asyncio.create_task(calling))
+            rpc.add_done_callback(ignore_error)
             # A node disconnects a client that cancels many RPCs, which would affect all agents of this host.
             return await asyncio.shield(rpc)
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
-from typing import Final, TypeVar
+from functools import partial
+from typing import Final
 
 from agent_consensus.calls import CallStatusUnknownError, permit_error
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import share
 from replication.errors import (
     PermitDeniedError,
     PermitError,
@@ -26,8 +28,6 @@ from replication.permits.pending import LONG_POLL_SECONDS
 from replication.permits.redemption import newest_hold_height
 from replication.schema.connections import CONNECT, Connection, Destination
 from replication.schema.permits import Permit, VerdictValue
-
-T = TypeVar("T")
 
 MAX_OPEN_REVIEWS: Final = 8
 """The number of one program's destinations that can wait for approvers."""
@@ -103,7 +103,7 @@ class ConnectionPermits:
                 await asyncio.sleep(1 / REQUESTS_PER_SECOND)
         if self._is_approved(connection):
             return None
-        request = self._requests.get(connection) or _start(self._requests, connection, self._request(connection))
+        request = share(self._requests, connection, partial(self._request, connection))
         return await asyncio.shield(request)
 
     def _is_approved(self, connection: Connection) -> bool:
@@ -136,7 +136,7 @@ class ConnectionPermits:
                 f"{MAX_OPEN_REVIEWS} other destinations are waiting for approvers. Decide on them with acp approve or "
                 "acp deny, and try again"
             )
-        return review or _start(self._reviews, connection, self._review(connection, evaluation))
+        return share(self._reviews, connection, partial(self._review, connection, evaluation))
 
     async def _review(self, connection: Connection, evaluation: Evaluation) -> None:
         try:
@@ -179,18 +179,3 @@ class ConnectionPermits:
 def _withdraw(review: asyncio.Task[None]) -> None:
     if not review.cancelling():  # A second cancellation would interrupt the withdrawal.
         review.cancel()
-
-
-def _start(
-    tasks: dict[Connection, asyncio.Task[T]], connection: Connection, work: Coroutine[object, object, T]
-) -> asyncio.Task[T]:
-    """Start a task, and keep it in `tasks` while it runs."""
-
-    def forget(task: asyncio.Task[T]) -> None:
-        del tasks[connection]
-        if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs the error if every client has disconnected.
-
-    tasks[connection] = asyncio.create_task(work)
-    tasks[connection].add_done_callback(forget)
-    return tasks[connection]

@@ -47,6 +47,7 @@ from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError, digest_of
 from replication._util.limits import truncate_text
+from replication._util.tasks import cancel_all, keep, share
 from replication._util.times import host_time_ms
 from replication.api.messages import AgentPolicy, Decision
 from replication.client.config import ClientConfig
@@ -200,11 +201,8 @@ class PermitEnforcer:
         await self.pending.close()
         if self._replica:
             await self._withdraw_all()
-        tasks = [*self._lookups.values(), *self._withdrawals]
-        for task in tasks:
-            task.cancel()
         self.transport.close()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all([*self._lookups.values(), *self._withdrawals])
         await self._approvals.close()
         await self._connections.close()
         self._store_thread.shutdown(wait=False)
@@ -545,17 +543,8 @@ class PermitEnforcer:
 
     async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
         """Submit or look up a pending call. Concurrent callers share one request, which outlives their cancellation."""
-        lookup = self._lookups.get(stored.request)
-        if lookup is None:
-            lookup = asyncio.create_task(self._request_review(stored, permit))
-            self._lookups[stored.request] = lookup
-            lookup.add_done_callback(partial(self._forget_lookup, stored.request))
+        lookup = share(self._lookups, stored.request, partial(self._request_review, stored, permit))
         return await asyncio.shield(lookup)
-
-    def _forget_lookup(self, request: str, lookup: asyncio.Task[Review]) -> None:
-        del self._lookups[request]
-        if not lookup.cancelled():
-            lookup.exception()  # Otherwise asyncio logs the error if every caller was canceled.
 
     async def _request_review(self, stored: StoredCall, permit: Permit) -> Review:
         review = await self._approvals.request(permit, self.gate.voters())
@@ -573,9 +562,7 @@ class PermitEnforcer:
 
         If the withdrawal stopped halfway, a retry would find the call finished in the store and never tell the voters.
         """
-        task = asyncio.create_task(self._finish_and_withdraw(stored, step))
-        self._withdrawals.add(task)
-        task.add_done_callback(self._withdrawals.discard)
+        task = keep(self._withdrawals, asyncio.create_task(self._finish_and_withdraw(stored, step)))
         await asyncio.shield(task)
 
     async def _finish_and_withdraw(self, stored: StoredCall, step: str) -> None:
@@ -591,9 +578,7 @@ class PermitEnforcer:
         """Withdraw a call from the approvers. During an outage, keep trying in the background."""
         if not await self._try_withdrawal(permit, stored):
             logger.warning("a withdrawn call of %s stays visible until the voters can be reached", permit.request.agent)
-            task = asyncio.create_task(self._retry_withdrawal(permit, stored))
-            self._withdrawals.add(task)
-            task.add_done_callback(self._withdrawals.discard)
+            keep(self._withdrawals, asyncio.create_task(self._retry_withdrawal(permit, stored)))
 
     async def _retry_withdrawal(self, permit: Permit, stored: StoredCall) -> None:
         delay = POLL_SECONDS

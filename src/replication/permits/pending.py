@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from agent_consensus.pending import CallFinding, PendingCall
+from replication._util.tasks import cancel_all
 from replication.errors import ReplicationError
 from replication.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.schema.permits import Permit, read_object
@@ -53,10 +54,7 @@ class PendingCallFeed:
 
     async def close(self) -> None:
         """Stop waiting for decisions."""
-        watchers = list(self._watchers.values())
-        for watcher in watchers:
-            watcher.cancel()
-        await asyncio.gather(*watchers, return_exceptions=True)
+        await cancel_all(self._watchers.values())
 
     @contextmanager
     def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:

@@ -13,6 +13,8 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, Self, TypeVar
 
+from replication._util.tasks import cancel_all
+
 T = TypeVar("T")
 
 
@@ -112,6 +114,4 @@ async def until_first_ends(*coroutines: Coroutine[Any, Any, None]) -> None:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         ended.pop().result()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)

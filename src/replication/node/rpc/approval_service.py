@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from replication._util.codec import decode, encode
+from replication._util.tasks import ignore_error, keep, share
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision
 from replication.ledger.admission import draft_error
@@ -118,18 +119,8 @@ class ApprovalService:
         if wait_ms <= 0:
             return
         digest = proposal.digest
-        if digest not in self._endings:
-            asking = self._driver.ask(lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False)
-            self._endings[digest] = asyncio.create_task(asking)
-            self._endings[digest].add_done_callback(partial(self._on_ended, digest))
-        await asyncio.wait([self._endings[digest]], timeout=wait_ms / 1000)
-
-    def _on_ended(self, digest: str, ending: asyncio.Task[Outcome]) -> None:
-        del self._endings[digest]
-        if not ending.cancelled():
-            # Keep asyncio from logging the error. It means that the node is stopping, which each RPC learns from its
-            # next read.
-            ending.exception()
+        ask = partial(self._driver.ask, lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False)
+        await asyncio.wait([share(self._endings, digest, ask)], timeout=wait_ms / 1000)
 
     async def withdraw_approval(self, rpc_request: WithdrawApprovalRequest, caller: Caller) -> ApprovalStatus:
         """Withdraw a tool call unless it has already ended, and return its status.
@@ -186,16 +177,9 @@ class ApprovalService:
             for line in lines:
                 await turns.enter_async_context(line)
             # The task keeps the turns even if the enforcement point disconnects.
-            ordering = asyncio.create_task(order_in(turns.pop_all()))
-        self._orderings.add(ordering)
-        ordering.add_done_callback(self._on_ordered)
+            ordering = keep(self._orderings, asyncio.create_task(order_in(turns.pop_all())))
+        ordering.add_done_callback(ignore_error)
         return await asyncio.shield(ordering)
-
-    def _on_ordered(self, ordering: asyncio.Task[ApprovalStatus]) -> None:
-        self._orderings.discard(ordering)
-        if not ordering.cancelled():
-            # Keep asyncio from logging the error if the RPC has already ended. A retry gets the same error.
-            ordering.exception()
 
     async def _order(self, permit: Permit, key: str) -> ApprovalStatus:
         draft = await self._driver.read(partial(self._draft, permit, key))

@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
@@ -21,6 +22,7 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
 from replication._util.codec import MalformedError, decode, digest_of, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
+from replication._util.tasks import share
 from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
@@ -355,9 +357,8 @@ class ClientService:
         def relay(epoch: int) -> Relay:
             return Relay(self._genesis.cluster, epoch, statement)
 
-        task = asyncio.create_task(self._driver.ask(lambda ticket, now: self._core.submit_record(ticket, relay, now)))
-        self._relaying[statement.key] = task
-        task.add_done_callback(lambda _: self._relaying.pop(statement.key))
+        submit = partial(self._driver.ask, lambda ticket, now: self._core.submit_record(ticket, relay, now))
+        task = share(self._relaying, statement.key, submit)
         return await asyncio.shield(task)
 
     # --------------------------------------------------------------------------------------------------------- grants

@@ -28,6 +28,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, decode
 from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
 from replication.node.rpc.status import RequestRejectedError, RpcReason
@@ -108,10 +109,7 @@ class PeerService:
 
     async def stop(self) -> None:
         """Cancel all incoming peer streams, which would otherwise stay open indefinitely."""
-        tasks = [stream.task for stream in self._streams.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all([stream.task for stream in self._streams.values()])
 
     def end_outdated_streams(self) -> None:
         """End the streams whose keys the new epoch has replaced or removed."""

@@ -26,6 +26,7 @@ from msgspec import structs
 from replication._util.files import require_protected
 from replication._util.limits import truncate_text
 from replication._util.logs import set_log_level
+from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
@@ -114,9 +115,7 @@ class PolicyReloader:
     async def stop(self) -> None:
         """Cancel the reloads, and stop all workers."""
         self._is_stopping = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         await self._policy.end()
 
     @property

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import Raw
 
 from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import keep
 from replication._util.times import host_time_ns
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
@@ -551,9 +552,7 @@ class Driver:
                 else:
                     ticket.set_exception(reply)
         for fetch in ready.fetches:
-            task = self._loop.create_task(self._fetch_page(fetch))
-            self._fetches.add(task)
-            task.add_done_callback(self._fetches.discard)
+            keep(self._fetches, self._loop.create_task(self._fetch_page(fetch)))
         self._read_soon()
 
     def _forget_retired_keys(self, before: Epoch, after: Epoch) -> None:

@@ -24,6 +24,7 @@ from google.protobuf.message import DecodeError
 
 from replication._util.codec import TaggedStruct, decode, encode
 from replication._util.limits import MAX_MESSAGE_BYTES
+from replication._util.tasks import keep
 from replication.api.channels import channel_options
 from replication.api.key_proofs import (
     CHALLENGE_KEY,
@@ -221,9 +222,7 @@ class PeerConnections:
         """
         for peer, stream in list(self._streams.items()):
             if (peers.get(peer), self.keys.key_of(peer)) != (stream.address, stream.key):
-                task = asyncio.ensure_future(self._streams.pop(peer).close())
-                self._closing.add(task)
-                task.add_done_callback(self._closing.discard)
+                keep(self._closing, asyncio.ensure_future(self._streams.pop(peer).close()))
         for peer, address in peers.items():
             if peer not in self._streams:
                 self._streams[peer] = _PeerStream(peer, address, self)

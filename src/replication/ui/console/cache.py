@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.tasks import keep
 from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
@@ -199,10 +200,7 @@ class ConsoleCache:
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start work that outlives a request, and that is canceled when the `running` context ends."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return keep(self._tasks, asyncio.create_task(work))
 
     async def read_approvers(self) -> None:
         self.approvers = (await self.ask(messages.ListApproversRequest())).items

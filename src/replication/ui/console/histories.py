@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from replication._util.tasks import keep
 from replication.activity.history import value_history
 from replication.api.messages import ProposalInfo
 from replication.client import AsyncClient
@@ -52,9 +53,7 @@ class Histories:
             del self._entries[next(iter(self._entries))]
         if values and time.monotonic() - entry.read_at > REFRESH_SECONDS and len(self.tasks) < MAX_READS:
             entry.read_at = time.monotonic()
-            task = asyncio.create_task(self._read(proposal, values, entry))
-            self.tasks.add(task)
-            task.add_done_callback(self.tasks.discard)
+            task = keep(self.tasks, asyncio.create_task(self._read(proposal, values, entry)))
             if known is None:
                 await asyncio.wait([task], timeout=FIRST_WAIT_SECONDS)
         return entry.sentences

@@ -1,0 +1,42 @@
+"""Bookkeeping for asyncio tasks that outlive the coroutine that starts them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Hashable
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+Key = TypeVar("Key", bound=Hashable)
+
+
+def keep(tasks: set[asyncio.Task[T]], task: asyncio.Task[T]) -> asyncio.Task[T]:
+    """Keep a task in `tasks` while it runs, and return it. The event loop itself has only a weak reference."""
+    tasks.add(task)
+    task.add_done_callback(tasks.discard)
+    return task
+
+
+def share(tasks: dict[Key, asyncio.Task[T]], key: Key, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+    """Return the running task for `key`, or else start `work` and keep its task in `tasks` while it runs.
+
+    Only those who await the task learn of its error.
+    """
+    if key not in tasks:
+        tasks[key] = asyncio.create_task(work())
+        tasks[key].add_done_callback(lambda _: tasks.pop(key))
+        tasks[key].add_done_callback(ignore_error)
+    return tasks[key]
+
+
+def ignore_error(task: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of a finished task whose callers have all left."""
+    if not task.cancelled():
+        task.exception()
+
+
+async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel tasks, and wait until they have ended. Their errors are ignored."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
