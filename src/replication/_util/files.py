@@ -29,6 +29,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
+from replication._util.descriptors import DIRECTORY, opened
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError
 
@@ -431,19 +432,13 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
 
 def sync_directory(directory: Path) -> None:
     """Flush a directory to disk, so that a rename in it survives a power loss."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with opened(directory, DIRECTORY) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager
 def locked_directory(directory: Path) -> Iterator[None]:
     """Hold the exclusive lock of a directory, after waiting for any other holder."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with opened(directory, DIRECTORY) as descriptor:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
-    finally:
-        os.close(descriptor)

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from replication._util.addresses import UNIX, split_address, unix_socket_path
+from replication._util.descriptors import opened
 from replication._util.linux import O_PATH
 from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError
@@ -176,11 +177,8 @@ def _socket_address(path: Path) -> Iterator[str]:
     if len(bytes(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
         return
-    descriptor = os.open(path.parent, O_PATH | os.O_DIRECTORY)
-    try:
+    with opened(path.parent, O_PATH | os.O_DIRECTORY) as descriptor:
         yield f"/proc/self/fd/{descriptor}/{path.name}"
-    finally:
-        os.close(descriptor)
 
 
 def _remove_stale_socket(path: Path) -> None:

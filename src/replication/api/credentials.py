@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from replication._util.descriptors import file_version
 from replication._util.files import MAX_PEM_BYTES, KeyFileError, read_file, read_private, sync_directory, write_file
 from replication.crypto.pki import require_key_pair
 from replication.crypto.roles import CertificateError, Role
@@ -100,15 +101,7 @@ def finish_installation(paths: CredentialPaths) -> None:
 
 def file_stamps(*files: Path) -> FileStamps:
     """Return a value that changes when one of the files is created, replaced, modified or removed."""
-    return tuple(map(_stamp, files))
-
-
-def _stamp(file: Path) -> tuple[int, int, int] | None:
-    try:
-        status = file.stat()
-    except OSError:
-        return None
-    return status.st_ino, status.st_size, status.st_ctime_ns
+    return tuple(map(file_version, files))
 
 
 def _next_key(key_file: Path) -> Path:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from replication._util.descriptors import DIRECTORY, opened
 from replication._util.limits import MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES
 from replication.api.channels import RECONNECT, Options
 
@@ -58,11 +59,8 @@ def socket_target(socket: Path) -> Iterator[str]:
 def _short_name(directory: Path) -> Iterator[Path]:
     """Yield a short path that leads to a directory."""
     if _OWN_DESCRIPTORS.is_dir():
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with opened(directory, DIRECTORY) as descriptor:
             yield _OWN_DESCRIPTORS / str(descriptor)
-        finally:
-            os.close(descriptor)
         return
     with tempfile.TemporaryDirectory(prefix="acp-") as private:
         link = Path(private, "node")

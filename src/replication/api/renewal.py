@@ -32,6 +32,7 @@ import msgspec
 
 from replication._util.addresses import is_address
 from replication._util.codec import MalformedError, decode, encode
+from replication._util.descriptors import DIRECTORY, lock_within, opened
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file, write_private
 from replication._util.http_client import REQUEST_HEADERS, fetch
 from replication._util.shell import shell_quote
@@ -297,9 +298,11 @@ class Renewer:
             raise RenewalError(problem)
         with contextlib.ExitStack() as stack:
             try:
-                descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                stack.callback(os.close, descriptor)
-                _lock(descriptor, directory)
+                descriptor = stack.enter_context(opened(directory, DIRECTORY))
+                if not lock_within(descriptor, 2 * REQUEST_SECONDS, retry_seconds=0.05):
+                    raise RenewalError(
+                        f"Another process keeps {directory} locked. Check the processes that use this directory."
+                    )
             except OSError as error:
                 raise RenewalError(f"Cannot lock {directory}: {error.strerror}. Check the file system.") from error
             stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # A forked child may have the descriptor too.
@@ -319,17 +322,6 @@ def describe_seconds(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.1f} {unit}"
     return f"{seconds:.0f} seconds"
-
-
-def _lock(descriptor: int, directory: Path) -> None:
-    """Lock a directory. The wait is limited, because the process that has the lock may be stopped."""
-    deadline = time.monotonic() + 2 * REQUEST_SECONDS
-    while time.monotonic() < deadline:
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return
-        time.sleep(0.05)
-    raise RenewalError(f"Another process keeps {directory} locked. Check the processes that use this directory.")
 
 
 def _intermediate_key(certificate: bytes) -> list[str]:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 import time
@@ -15,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from replication._util.descriptors import file_version, opened, try_lock
 from replication.errors import OperatorError
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
@@ -110,26 +110,14 @@ def preference(report: StatusListReport) -> tuple[int, int, bool, int]:
     return epoch, height, True, time_ms
 
 
-def file_version(path: str) -> tuple[int, int, int] | None:
-    """Return a value that changes whenever a file is replaced or modified, or None if the file does not exist."""
-    try:
-        metadata = os.stat(path)  # noqa: PTH116  # Runs before every agent step, and Path.stat is twice as slow.
-    except OSError:
-        return None
-    return metadata.st_ino, metadata.st_size, metadata.st_ctime_ns
-
-
 def _read_regular_file(path: Path, limit: int) -> bytes:
     """Return up to `limit` bytes of a file. A FIFO, a device or a leased file raises OSError and never blocks."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
-    try:
+    with opened(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY) as descriptor:
         metadata = os.fstat(descriptor)
         if not stat.S_ISREG(metadata.st_mode):
             raise OSError(errno.EINVAL, "Not a regular file")
         with os.fdopen(descriptor, "rb", closefd=False) as file:
             return file.read(min(metadata.st_size, limit))
-    finally:
-        os.close(descriptor)
 
 
 class StatusListCache:
@@ -175,13 +163,11 @@ class StatusListCache:
                 directory.chmod(0o755)
         # Lock a private file. Any agent could lock the directory itself, and so prevent the writer from starting.
         with os.fdopen(os.open(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+            if not try_lock(lock):
                 raise StatusListLockedError(
                     f"Another process is already writing the status list to {self.path}. Run one process, and "
                     "give it all the source addresses."
-                ) from None
+                )
             self._written = {path.name: () for path in self.path.iterdir() if IMMUTABLE_FILE.fullmatch(path.name)}
             yield
 

@@ -13,8 +13,9 @@ from typing import Final
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name, is_agent, lineage
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
+from replication._util.descriptors import file_version
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
-from replication.gate.cache import StatusListCache, age_seconds, file_version, preference, require_fresh
+from replication.gate.cache import StatusListCache, age_seconds, preference, require_fresh
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import VerdictValue

@@ -11,7 +11,6 @@ import fcntl
 import os
 import secrets
 import sqlite3
-import time
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
 from enum import StrEnum
@@ -22,9 +21,9 @@ import msgspec
 from msgspec import Struct, structs
 
 from agent_consensus.pending import CallStatus
+from replication._util.descriptors import file_version, lock_within
 from replication._util.times import host_time_ms
 from replication.errors import StorageError
-from replication.gate.cache import file_version
 from replication.schema.connections import CONNECT
 from replication.schema.permits import Permit
 
@@ -331,24 +330,13 @@ class CallStore:
 def _locked(path: str) -> Iterator[BinaryIO]:
     """Open a file and hold its exclusive lock, or raise `OSError`."""
     with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
-        deadline = time.monotonic() + LOCK_SECONDS
-        while not _try_lock(file):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"another process has held its lock for {LOCK_SECONDS:g} s")
-            time.sleep(0.002)
+        if not lock_within(file, LOCK_SECONDS, retry_seconds=0.002):
+            raise TimeoutError(f"another process has held its lock for {LOCK_SECONDS:g} s")
         try:
             yield file
         finally:
             # Closing the file would not release the lock if this process has forked in the meantime.
             fcntl.flock(file, fcntl.LOCK_UN)
-
-
-def _try_lock(file: BinaryIO) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def inspect_store(path: Path, repaired: int = 0) -> str:

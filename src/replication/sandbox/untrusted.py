@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from replication._util.descriptors import opened
 from replication._util.linux import O_PATH
 
 MAX_READ_BYTES: Final = 1024 * 1024
@@ -19,11 +20,8 @@ MAX_READ_BYTES: Final = 1024 * 1024
 @contextlib.contextmanager
 def held(path: Path) -> Iterator[Path]:
     """Yield a link that keeps leading to the current target of `path`, even if `path` is replaced."""
-    descriptor = os.open(path, O_PATH)
-    try:
+    with opened(path, O_PATH) as descriptor:
         yield Path(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
 
 
 def resolve(path: Path) -> Path | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import re
@@ -12,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from replication._util.files import MAX_PEM_BYTES, read_file, write_file
+from replication._util.files import MAX_PEM_BYTES, locked_directory, read_file, write_file
 from replication._util.toml import ConfigError
 from replication.api.methods import OPERATORS
 from replication.crypto.pki import identity_from_certificate, key_digest
@@ -115,12 +114,8 @@ def without_pins(text: str, origin: Path) -> str:
 def _locked(node_dir: Path) -> Iterator[NodeDirAccess]:
     """Read a node directory under a lock, so that a concurrent edit cannot restore a pin that was just removed."""
     check_access(node_dir)  # Reports a missing directory.
-    descriptor = os.open(node_dir, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with locked_directory(node_dir):
         yield check_access(node_dir)
-    finally:
-        os.close(descriptor)
 
 
 def _write(access: NodeDirAccess, keys: Mapping[str, str]) -> NodeConfig:

@@ -6,13 +6,12 @@ the genesis file identifies a development cluster. That name cannot change after
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from replication._util.descriptors import DIRECTORY, opened, try_lock
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.known_clusters import is_private
@@ -46,9 +45,12 @@ def claim(directory: Path) -> Iterator[None]:
                 f"{directory} cannot be created: {error.strerror}. Choose another directory with --dir, or set "
                 "XDG_STATE_HOME to a writable directory."
             ) from error
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        _lock(descriptor, directory)
+    with opened(directory, DIRECTORY) as descriptor:
+        if not try_lock(descriptor):
+            raise CallerError(
+                f"{directory} is in use, because acp dev is already running. For a new sign-in link, press Enter in "
+                "its terminal. For a second cluster, specify a different --dir."
+            )
         try:
             _require_usable(directory)
             yield
@@ -56,18 +58,6 @@ def claim(directory: Path) -> Iterator[None]:
             if is_new:
                 with suppress(OSError):
                     directory.rmdir()
-    finally:
-        os.close(descriptor)
-
-
-def _lock(descriptor: int, directory: Path) -> None:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise CallerError(
-            f"{directory} is in use, because acp dev is already running. For a new sign-in link, press Enter in its "
-            "terminal. For a second cluster, specify a different --dir."
-        ) from None
 
 
 def _require_usable(directory: Path) -> None:
