@@ -1,9 +1,10 @@
-"""Bookkeeping for asyncio tasks that outlive the coroutine that starts them."""
+"""Helpers that keep, share, cancel and wait for asyncio tasks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -40,3 +41,20 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def wait_at_most(seconds: float, work: Awaitable[object]) -> None:
+    """Await `work`, but cancel it and return after `seconds`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await work
+
+
+async def run_together(work: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Run coroutines concurrently. If one fails, cancel the others, and raise its error instead of a group."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for coroutine in work:
+                group.create_task(coroutine)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, Self
@@ -13,7 +12,7 @@ from typing import Any, Final, Self
 from msgspec import MsgspecError, msgpack
 
 from replication._util.ratelimit import RateLimiter
-from replication._util.tasks import cancel_all
+from replication._util.tasks import cancel_all, wait_at_most
 from replication.activity.calls import Call, CallFilter, follow_calls
 from replication.activity.decisions import POLL_SECONDS, VerifiedDecision, follow_decisions
 from replication.client import AsyncClient
@@ -121,9 +120,7 @@ class DecisionLog:
         readers = [self._start(self._read_calls()), self._start(self._read_decisions())]
         try:
             while True:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(IDLE_SECONDS):
-                        await self._has_news.wait()
+                await wait_at_most(IDLE_SECONDS, self._has_news.wait())
                 self._has_news.clear()
                 finished = [reader for reader in readers if reader.done()]
                 records = self._records

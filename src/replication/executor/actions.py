@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
+from replication._util.tasks import wait_at_most
 from replication.api.messages import ExecutionOutcome
 from replication.errors import UsageError
 from replication.executor.executor import ActionHandler, ActionRequest, ActionResult
@@ -167,7 +168,5 @@ class _Process(asyncio.SubprocessProtocol):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._transport.get_pid(), signal.SIGKILL)
         await self._exited.wait()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OUTPUT_DRAIN_SECONDS):
-                await self._output_closed.wait()
+        await wait_at_most(OUTPUT_DRAIN_SECONDS, self._output_closed.wait())
         self._transport.close()

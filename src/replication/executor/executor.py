@@ -15,7 +15,6 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final
@@ -24,7 +23,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from replication._util.limits import truncate_text
-from replication._util.tasks import cancel_all
+from replication._util.tasks import cancel_all, wait_at_most
 from replication._util.times import host_time_ms
 from replication.api.messages import ExecutionOutcome
 from replication.client.async_client import AsyncClient
@@ -130,9 +129,7 @@ class Executor:
         async with asyncio.TaskGroup() as self._tasks:
             self._tasks.create_task(status_sync.run(lambda: node_sources(self.client, status_sync.known)))
             while True:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_SECONDS):
-                        await status_sync.changed.wait()
+                await wait_at_most(POLL_SECONDS, status_sync.changed.wait())
                 status_sync.changed.clear()
                 self._schedule()
 

@@ -19,7 +19,8 @@ from typing import Final
 
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
-from replication.errors import CallerError, ReplicationError
+from replication._util.tasks import run_together
+from replication.errors import CallerError, RemoteError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListUnusableError, age_seconds, preference, require_fresh
 from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
@@ -225,12 +226,7 @@ class StatusListSync:
                 name = missing.pop()
                 progress.files[name] = check_file(name, await progress.source.get(name))
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in missing[:MAX_CONCURRENT_FETCHES]:
-                    group.create_task(fetch_some())
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        await run_together(fetch_some() for _ in missing[:MAX_CONCURRENT_FETCHES])
 
     def _keep(
         self, head: bytes, report: StatusListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]

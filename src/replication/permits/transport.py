@@ -207,11 +207,6 @@ def verdict_seconds(rules: ClusterRules) -> float:
     return rules.permit_ttl_ms / 1500
 
 
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
-
-
 class PermitTransport:
     """An enforcer's permit streams to all voters. Use it on one event loop.
 
@@ -243,9 +238,9 @@ class PermitTransport:
 
     async def collect(self, collector: VerdictCollector) -> None:
         """Send a permit request to all voters, and wait until its outcome is known or the request times out."""
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._send(collector, partial(_resolve, settled))
-        await settled
+        settled = asyncio.Event()
+        self._send(collector, settled.set)
+        await settled.wait()
 
     def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         request = collector.request

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias, cast
 from msgspec import DecodeError, structs
 from msgspec.json import Decoder, Encoder
 
+from replication._util.tasks import wait_at_most
 from replication.policy.engine import WorkerInput, lost_evaluation
 from replication.policy.evaluation import Evaluation
 from replication.policy.transcript_pipe import TranscriptSender
@@ -107,9 +108,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         self._is_stopped = True
         self._stdin.close()  # a healthy child exits at end of input
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(STOP_GRACE_SECONDS):
-                    await self._exited.wait()
+            await wait_at_most(STOP_GRACE_SECONDS, self._exited.wait())
         finally:
             self._kill()
         await self._exited.wait()

@@ -19,6 +19,7 @@ from replication._util.logs import configure_logging, rotate
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.systemd import notify_unless_start_fails
+from replication._util.tasks import run_together
 from replication.cli.agents.gate import GateDirectoryOption, open_gate
 from replication.cli.agents.status_list import MetricsOption, ObjectionMetrics, serve_metrics
 from replication.cli.common.options import (
@@ -124,12 +125,7 @@ def sidecar(
             steps.append(
                 serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}, *objections, checks=checks)
             )
-        try:
-            async with asyncio.TaskGroup() as group:
-                for step in (*steps, follower.run(), notify_unless_start_fails()):
-                    group.create_task(step)
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        await run_together((*steps, follower.run(), notify_unless_start_fails()))
 
     configure_logging("info", "sidecar", mask=mask_text)
     _advise(listeners, directory, tokens)

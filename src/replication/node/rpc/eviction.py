@@ -29,6 +29,7 @@ from urllib.parse import quote
 
 from replication._util.listener import ANONYMOUS, Capacity
 from replication._util.memory import resident_bytes
+from replication._util.tasks import wait_at_most
 from replication.crypto.roles import CertificateError
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.runtime.caller import Caller
@@ -100,9 +101,10 @@ class ConnectionEvictor:
         """Scan the incoming connections and evict excess or invalid connections until canceled."""
         busy_until = time.monotonic() + QUIET_SECONDS
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(COUNT_SECONDS if time.monotonic() < busy_until else QUIET_COUNT_SECONDS):
-                    await self._interceptor.eviction_requested.wait()
+            await wait_at_most(
+                COUNT_SECONDS if time.monotonic() < busy_until else QUIET_COUNT_SECONDS,
+                self._interceptor.eviction_requested.wait(),
+            )
             started = time.perf_counter()
             to_close = self._interceptor.to_evict.copy()
             with contextlib.suppress(OSError):  # Out of file descriptors. Retry in the next round.

@@ -20,6 +20,7 @@ from typing import Final
 
 from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import wait_at_most
 from replication.node.runtime.driver import Driver, NodeStoppingError
 from replication.node.runtime.quotas import CALLER, Account
 from replication.storage.status_list_files import StatusListFiles
@@ -69,9 +70,7 @@ class StatusListService:
             return raw
         if sha256(raw).hexdigest() != unless and (replica.certificate or replica.fresh):
             return raw
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(wait_seconds, MAX_WAIT_SECONDS)):
-                await changed.wait()
+        await wait_at_most(min(wait_seconds, MAX_WAIT_SECONDS), changed.wait())
         return await self.file(name)
 
     async def serve(self, listening_socket: socket.socket, max_connections: int) -> None:

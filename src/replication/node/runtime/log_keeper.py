@@ -16,6 +16,7 @@ from msgspec import structs
 
 from replication._util.codec import encode
 from replication._util.files import sync_directory
+from replication._util.tasks import wait_at_most
 from replication._util.times import host_time_ms
 from replication.api.messages import ArchiveHealth
 from replication.consensus.approval import GOVERNANCE
@@ -227,9 +228,7 @@ class LogKeeper:
                 await asyncio.sleep(SCRUB_PAUSE_SECONDS + SCRUB_PAUSE_FACTOR * (time.perf_counter() - started))
                 started = time.perf_counter()
             await asyncio.sleep(1)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SCRUB_INTERVAL_SECONDS):
-                    await self._driver.wait_beyond(size)
+            await wait_at_most(SCRUB_INTERVAL_SECONDS, self._driver.wait_beyond(size))
 
     async def _run(self, steps: Iterator[object]) -> None:
         while await self._step(steps):

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from replication._util.limits import MAX_PAGE_SIZE
-from replication._util.tasks import keep
+from replication._util.tasks import keep, wait_at_most
 from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
@@ -239,9 +239,7 @@ class ConsoleCache:
         self._forget_old_calls()
         calls = {item.digest: self._calls[item.digest] for item in proposals if item.digest in self._calls}
         missing = [item for item in proposals if item.action == PERMIT and item.digest not in calls]
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CALL_READ_SECONDS):
-                await asyncio.gather(*(self._read_call(item, calls) for item in missing))
+        await wait_at_most(CALL_READ_SECONDS, asyncio.gather(*(self._read_call(item, calls) for item in missing)))
         return [
             structs.replace(item, evidence=call.evidence, verdicts=call.verdicts, grant_offers=call.grant_offers)
             if (call := calls.get(item.digest))
