@@ -40,6 +40,7 @@ from replication.admin.hosts.host_services import (
 )
 from replication.cli.common.main import ExitCode, application, exit_code, format_error
 from replication.cli.common.output import CommandResult, note, plain_string
+from replication.cli.common.signals import handling
 from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
 from replication.issuer import administration
@@ -323,16 +324,13 @@ def _run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> 
             os._exit(code)  # The child must never run the rest of root's command.
     os.close(writer)
     # The terminal sends Ctrl-C to both processes, so the parent only has to wait for the child.
-    previous = {signal.SIGINT: signal.signal(signal.SIGINT, signal.SIG_IGN)}
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        previous[number] = signal.signal(number, lambda *_: os.kill(child, signal.SIGTERM))
-    try:
+    with (
+        handling([signal.SIGINT], signal.SIG_IGN),
+        handling([signal.SIGTERM, signal.SIGHUP], lambda *_: os.kill(child, signal.SIGTERM)),
+    ):
         with os.fdopen(reader, "rb") as pipe:
             raw = pipe.read(MAX_RESULT_BYTES)
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
     if status < 0:
         raise OperatorError(f"The process of {user or 'root'} was killed by signal {-status}. Repeat the command.")
     if status:

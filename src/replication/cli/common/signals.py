@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Self, TypeVar
 
 from replication._util.tasks import cancel_all
@@ -25,36 +25,29 @@ def _stop_signals() -> list[signal.Signals]:
 
 
 @contextmanager
-def interruptible() -> Iterator[None]:
+def handling(numbers: Iterable[signal.Signals], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
+    """Give signals another handler within a `with` statement."""
+    previous = {number: signal.signal(number, handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, restored in previous.items():
+            signal.signal(number, restored)
+
+
+def interruptible() -> AbstractContextManager[None]:
     """Raise `KeyboardInterrupt` on every stop signal, so that blocking code can remove the files that it has begun."""
-    previous = {number: signal.signal(number, signal.default_int_handler) for number in _stop_signals()}
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+    return handling(_stop_signals(), signal.default_int_handler)
 
 
-@contextmanager
-def exiting_on_sigterm() -> Iterator[None]:
+def exiting_on_sigterm() -> AbstractContextManager[None]:
     """Exit with code 0 on SIGTERM. The first process of a container would otherwise ignore the signal."""
-    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
+    return handling([signal.SIGTERM], lambda *_: sys.exit(0))
 
 
-@contextmanager
-def ignoring_job_control() -> Iterator[None]:
+def ignoring_job_control() -> AbstractContextManager[None]:
     """Keep running when this process's shell job stops, as after Ctrl-Z."""
-    stops = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
-    previous = {number: signal.signal(number, signal.SIG_IGN) for number in stops}
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+    return handling([signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU], signal.SIG_IGN)
 
 
 class StoppableRunner:
