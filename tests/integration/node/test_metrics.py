@@ -19,6 +19,7 @@ from tests.support.served_http import ServedHttp
 from tests.support.snapshots import snapshot, status, summary
 
 from replication._util.listener import Listener
+from replication._util.metrics import MetricDescription
 from replication.api.messages import PolicyInfo
 from replication.node.metrics import exporter as metrics
 from replication.node.metrics.exporter import (
@@ -29,7 +30,7 @@ from replication.node.metrics.exporter import (
     not_ready_reason,
 )
 from replication.node.metrics.hold_counts import HoldCounts
-from replication.node.runtime.counters import MetricDescription, MetricType
+from replication.node.runtime.counters import MetricType
 from replication.schema.status_list import Hold, PendingAction, StatusList
 
 

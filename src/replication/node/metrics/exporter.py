@@ -34,6 +34,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
+from replication._util.metrics import MetricDescription
 from replication._util.version import VERSION
 from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
@@ -42,7 +43,7 @@ from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import PROBLEM_CAUSES
 from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
-from replication.node.runtime.counters import MetricDescription, MetricType, RpcMetrics, Totals
+from replication.node.runtime.counters import MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.policy.file.format import LIMIT, RULE
@@ -474,7 +475,7 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def _empty_family(description: MetricDescription) -> GaugeMetricFamily | CounterMetricFamily:
-    family = CounterMetricFamily if description.type is MetricType.COUNTER else GaugeMetricFamily
+    family = CounterMetricFamily if description.type == MetricType.COUNTER else GaugeMetricFamily
     return family(description.name, description.help, labels=description.labels)
 
 

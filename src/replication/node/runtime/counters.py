@@ -17,6 +17,7 @@ import grpc
 from prometheus_client import Counter, Gauge, Histogram, Metric, disable_created_metrics
 
 from replication._util.logs import CALL_ID
+from replication._util.metrics import MetricDescription
 from replication._util.names import is_id
 from replication._util.ratelimit import RateLimiter
 from replication.api.channels import CALL_ID_KEY, new_call_id
@@ -47,23 +48,6 @@ class MetricType(StrEnum):
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
-
-
-@dataclass(frozen=True, slots=True)
-class MetricDescription:
-    """The declaration of one Prometheus metric family.
-
-    Attributes:
-        name: The name as Prometheus shows it, including the `_total` suffix of a counter.
-        type: The Prometheus type.
-        labels: The label names, without the `le` label of a histogram's buckets.
-        help: The help text.
-    """
-
-    name: str
-    type: MetricType
-    labels: tuple[str, ...]
-    help: str
 
 
 _WRITE_DURATION: Final = MetricDescription(
