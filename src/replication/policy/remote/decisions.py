@@ -42,53 +42,45 @@ class _AuthzenAnswer(Struct):
     context: dict[str, Any] | None = None
 
 
-class OpaClient:
-    """Asks for a document of OPA's data API."""
+async def ask_opa(server: Server, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
+    """Ask for a document of OPA's data API.
 
-    def __init__(self, server: Server, settings: HttpSettings) -> None:
-        self._server = server
-        self._settings = settings
-
-    async def ask(self, policy_input: PolicyInput) -> Evaluation:
-        """Return the server's decision, or raise `ServerError`."""
-        body = _encode({"input": _document(policy_input, self._settings)})
-        # Otherwise an error in a built-in function makes a rule undefined, and hostile input could skip a deny rule.
-        answer = await self._server.post(f"{self._settings.url}?strict-builtin-errors=true", body, _OpaAnswer)
-        if answer.result is UNSET:
-            problem = "has an undefined decision; check the path in policy.http.url, and give the rule a default"
-            return failed_evaluation(problem, problem)
-        if isinstance(answer.result, bool):
-            result = PolicyResult(_yes_or_no(answer.result, policy_input), _DEFAULT_REASON)
-        else:
-            decision = answer.result
-            result = PolicyResult(
-                decision.answer, decision.reason or _DEFAULT_REASON, allow_opaque=decision.allow_opaque
-            )
-        return evaluation_of(result, policy_input)
+    Raises:
+        ServerError: The server gives no decision.
+    """
+    body = _encode({"input": _document(policy_input, settings)})
+    # Otherwise an error in a built-in function makes a rule undefined, and hostile input could skip a deny rule.
+    answer = await server.post(f"{settings.url}?strict-builtin-errors=true", body, _OpaAnswer)
+    if answer.result is UNSET:
+        problem = "has an undefined decision; check the path in policy.http.url, and give the rule a default"
+        return failed_evaluation(problem, problem)
+    if isinstance(answer.result, bool):
+        result = PolicyResult(_yes_or_no(answer.result, policy_input), _DEFAULT_REASON)
+    else:
+        decision = answer.result
+        result = PolicyResult(decision.answer, decision.reason or _DEFAULT_REASON, allow_opaque=decision.allow_opaque)
+    return evaluation_of(result, policy_input)
 
 
-class AuthzenClient:
-    """Asks for an access evaluation. The agent is the subject, and the tool is the resource."""
+async def ask_authzen(server: Server, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
+    """Ask for an access evaluation. The agent is the subject, and the tool is the resource.
 
-    def __init__(self, server: Server, settings: HttpSettings) -> None:
-        self._server = server
-        self._settings = settings
-
-    async def ask(self, policy_input: PolicyInput) -> Evaluation:
-        """Return the server's decision, or raise `ServerError`."""
-        body = _encode(_access_request(policy_input, self._settings))
-        answer = await self._server.post(self._settings.url, body, _AuthzenAnswer)
-        context = answer.context or {}
-        outcome = context.get("outcome")
-        if context.get("error") or outcome in ("unavailable", "invalid"):
-            raise ServerError("the server reported an error instead of a decision")
-        reason = next((text for key in ("message", "reason") if isinstance(text := context.get(key), str)), "")
-        if outcome in ("review", "pending"):
-            value = Answer.REVIEW if isinstance(policy_input, ToolCallInput) else Answer.NONE
-        else:
-            value = _yes_or_no(answer.decision, policy_input)
-        result = PolicyResult(value, reason or _DEFAULT_REASON, allow_opaque=context.get("allow_opaque") is True)
-        return evaluation_of(result, policy_input)
+    Raises:
+        ServerError: The server gives no decision.
+    """
+    body = _encode(_access_request(policy_input, settings))
+    answer = await server.post(settings.url, body, _AuthzenAnswer)
+    context = answer.context or {}
+    outcome = context.get("outcome")
+    if context.get("error") or outcome in ("unavailable", "invalid"):
+        raise ServerError("the server reported an error instead of a decision")
+    reason = next((text for key in ("message", "reason") if isinstance(text := context.get(key), str)), "")
+    if outcome in ("review", "pending"):
+        value = Answer.REVIEW if isinstance(policy_input, ToolCallInput) else Answer.NONE
+    else:
+        value = _yes_or_no(answer.decision, policy_input)
+    result = PolicyResult(value, reason or _DEFAULT_REASON, allow_opaque=context.get("allow_opaque") is True)
+    return evaluation_of(result, policy_input)
 
 
 def _document(policy_input: PolicyInput, settings: HttpSettings) -> dict[str, Any]:

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from replication.policy.engine import PolicyInput, ProposalInput, lost_evaluation
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.remote.connection import Server, ServerError
-from replication.policy.remote.decisions import AuthzenClient, OpaClient, UnrepresentableError
+from replication.policy.remote.decisions import UnrepresentableError, ask_authzen, ask_opa
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
 
-_CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient]]] = {
-    HttpProtocol.OPA: OpaClient,
-    HttpProtocol.AUTHZEN: AuthzenClient,
-}
+_ASK_BY_PROTOCOL: Final = {HttpProtocol.OPA: ask_opa, HttpProtocol.AUTHZEN: ask_authzen}
 
 
 class HttpPolicy:
@@ -29,7 +27,7 @@ class HttpPolicy:
     checks: Final = ()
 
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
-        self._client = _CLIENTS[settings.protocol](Server(settings, node_dir), settings)
+        self._ask_server = partial(_ASK_BY_PROTOCOL[settings.protocol], Server(settings, node_dir), settings)
         # A policy that was written for tool calls would approve releases or reject quarantines by accident.
         self._sends_proposals = settings.send_proposals
 
@@ -41,7 +39,7 @@ class HttpPolicy:
 
     async def _ask(self, policy_input: PolicyInput) -> Evaluation:
         try:
-            return await self._client.ask(policy_input)
+            return await self._ask_server(policy_input)
         except UnrepresentableError:
             return Evaluation(Answer.INVALID, "an argument cannot be written as JSON for the policy server")
         except ServerError as error:
