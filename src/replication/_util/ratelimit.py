@@ -134,12 +134,6 @@ class FairQueue(Generic[Owner, Item]):
         self._cost.pop(owner, None)
         return list(self._waiting.pop(owner, ()))
 
-    def clear(self) -> list[Item]:
-        """Remove and return all items."""
-        items = [item for waiting in self._waiting.values() for item in waiting]
-        self._waiting.clear()
-        return items
-
     def _queue_of(self, owner: Owner) -> deque[Item]:
         if owner not in self._waiting:
             self._waiting[owner] = deque()

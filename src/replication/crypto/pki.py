@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Collection, Sequence
+from hashlib import sha256
 from typing import Final, TypeVar
 
 from cryptography import x509
@@ -182,9 +183,8 @@ def key_digest(certificate_pem: bytes) -> str:
 
 def public_key_digest(key: CertificatePublicKeyTypes) -> str:
     """Return the SHA-256 of a public key's DER-encoded SubjectPublicKeyInfo in hex."""
-    digest = hashes.Hash(hashes.SHA256())
-    digest.update(key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo))
-    return digest.finalize().hex()
+    encoded = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return sha256(encoded).hexdigest()
 
 
 def expiry(certificate_pem: bytes) -> dt.datetime:
