@@ -20,7 +20,7 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import run_together
-from replication.errors import CallerError, RemoteError, ReplicationError
+from replication.errors import CallerError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListUnusableError, age_seconds, preference, require_fresh
 from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
