@@ -7,12 +7,12 @@ decisions therefore comes from f + 1 matching voters, and their content from ver
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from replication._util.grouping import group_by_key
 from replication.activity.voters import VoterPanel
 from replication.api.messages import EntryPage, GetCertificateRequest, ListEntriesRequest
 from replication.client import AsyncClient
@@ -110,10 +110,11 @@ def _confirmed_tallies(pages: Mapping[str, EntryPage], max_faulty: int) -> list[
     confirmed: list[_TallyId] = []
     voters = list(pages)
     while True:
-        reporters = defaultdict[_TallyId, list[str]](list)
-        for voter in voters:
-            for entry in pages[voter].items[len(confirmed) : len(confirmed) + 1]:
-                reporters[_TallyId(entry.sequence, entry.hash, entry.proposal_id)].append(voter)
+        reporters = group_by_key(
+            (_TallyId(entry.sequence, entry.hash, entry.proposal_id), voter)
+            for voter in voters
+            for entry in pages[voter].items[len(confirmed) : len(confirmed) + 1]
+        )
         tally = next((tally for tally, matching in reporters.items() if len(matching) > max_faulty), None)
         if tally is None:
             return confirmed

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from agent_consensus.formats.names import tree_key
+from replication._util.grouping import group_by_key
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.voters import VoterPanel
 from replication.api.messages import ListSeenAgentsRequest, SeenAgent, SeenAgents
@@ -51,10 +52,9 @@ class SeenReader:
         return agents
 
     def _confirmed(self, pages: Iterable[SeenAgents]) -> dict[str, SeenAgent]:
-        reports: dict[str, list[SeenAgent]] = {}
-        for page in pages:
-            for name, agent in {agent.name: agent for agent in page.items}.items():
-                reports.setdefault(name, []).append(agent)
+        reports = group_by_key(
+            (name, agent) for page in pages for name, agent in {agent.name: agent for agent in page.items}.items()
+        )
         max_faulty = self._max_faulty
         return {name: _merge(agents, max_faulty) for name, agents in reports.items() if len(agents) > max_faulty}
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from operator import attrgetter
 
+from replication._util.grouping import group_by_key
 from replication.consensus.rules import commit_quorum
 from replication.evaluation.intervals import Rate, clustered_rate
 from replication.evaluation.replay import CallResult, Replay, RunResult
@@ -256,9 +257,7 @@ def worst_figures(results: Sequence[RunResult], voter_count: int) -> Figures:
 
 
 def _groups(results: Sequence[RunResult], voter_count: int, name_of: Callable[[Run], str]) -> tuple[Group, ...]:
-    by_name: dict[str, list[RunResult]] = {}
-    for result in results:
-        by_name.setdefault(name_of(result.run), []).append(result)
+    by_name = group_by_key((name_of(result.run), result) for result in results)
     return tuple(
         Group(name or "(none)", figures(members, cluster_decision), worst_figures(members, voter_count))
         for name, members in by_name.items()

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.evaluation.intervals import Rate
 from replication.evaluation.scores import CheckScore, Figures, Group, Scores
@@ -109,9 +110,7 @@ def _wrong_decisions(group: Group) -> int:
 
 def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:
     """Return the figures of the voters, with one item for all voters that have the same figures."""
-    names: dict[Figures, list[str]] = {}
-    for voter in scores.voters:
-        names.setdefault(voter.figures, []).append(voter.name)
+    names = group_by_key((voter.figures, voter.name) for voter in scores.voters)
     if len(names) == 1:
         return [("each voter alone", scores.voters[0].figures)]
     return [(f"{', '.join(members)} alone", figures) for figures, members in names.items()]

@@ -14,6 +14,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name,
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication._util.descriptors import file_version
+from replication._util.grouping import group_by_key
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListCache, age_seconds, preference, require_fresh
 from replication.schema.epochs import Epoch
@@ -303,11 +304,7 @@ def result_for(name: str, holds_on: Callable[[str], Iterable[Hold]]) -> GateResu
 
 
 def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:
-    holds: dict[str, list[Hold]] = {}
-    for item in items:
-        if isinstance(item, Hold):
-            holds.setdefault(item.target, []).append(item)
-    return holds
+    return group_by_key((item.target, item) for item in items if isinstance(item, Hold))
 
 
 def _describe_holds(name: str, holds: tuple[Hold, ...]) -> str:

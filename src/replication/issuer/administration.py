@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
 from replication._util.files import write_file
+from replication._util.grouping import group_by_key
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
@@ -405,11 +406,11 @@ def superseded_certificates(directory: IssuerDirectory) -> dict[str, list[str]]:
         epoch = load_epochs(directory.path, genesis).latest
         sitting = (record.predecessor for record in records if record.predecessor is not None)
         keys |= {(request.name, request.public_key) for request in sitting if is_member(epoch, request)}
-    superseded: dict[str, list[str]] = {}
-    for digest, name, signing_key in issued:
-        if name != CLIENT_NAME and (name, signing_key) not in keys:
-            superseded.setdefault(name, []).append(digest)
-    return superseded
+    return group_by_key(
+        (name, digest)
+        for digest, name, signing_key in issued
+        if name != CLIENT_NAME and (name, signing_key) not in keys
+    )
 
 
 def _require_record(directory: IssuerDirectory, registry: Registry, name: str) -> Record:

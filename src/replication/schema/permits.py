@@ -37,6 +37,7 @@ from replication._util.codec import (
     encode,
     signing_input,
 )
+from replication._util.grouping import group_by_key
 from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
@@ -742,7 +743,5 @@ def describe_skew(skew_ms: int) -> str:
 
 def summarize_reasons(reasons: Mapping[str, str]) -> str:
     """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it."""
-    by_reason: dict[str, list[str]] = {}
-    for voter, reason in sorted(reasons.items()):
-        by_reason.setdefault(reason[:MAX_QUOTED_REASON], []).append(voter)
+    by_reason = group_by_key((reason[:MAX_QUOTED_REASON], voter) for voter, reason in sorted(reasons.items()))
     return "; ".join(f"{', '.join(voters)}: {reason.removesuffix('.')}" for reason, voters in by_reason.items())

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import combinations
 from typing import Final
 
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState, shadow_agents
 from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
@@ -207,9 +208,7 @@ def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
 
 
 def _check_revocation_lists(observed: Observations) -> Iterator[Finding]:
-    nodes: dict[str, list[str]] = {}
-    for node, status in sorted(observed.statuses.items()):
-        nodes.setdefault(status.revocation_digest, []).append(node)
+    nodes = group_by_key((status.revocation_digest, node) for node, status in sorted(observed.statuses.items()))
     if len(nodes) > 1:
         groups = (f"{'one list' if digest else 'no list'} on {', '.join(names)}" for digest, names in nodes.items())
         yield _warning(
@@ -491,9 +490,7 @@ def _check_audit_logs(observed: Observations) -> Iterator[Finding]:
 
 
 def _divergence(size: int, heads_by_node: Mapping[str, str]) -> Finding:
-    heads: dict[str, list[str]] = defaultdict(list)
-    for node, head in heads_by_node.items():
-        heads[head].append(node)
+    heads = group_by_key((head, node) for node, head in heads_by_node.items())
     groups = "; ".join(f"{', '.join(nodes)}: {head[:16]}" for head, nodes in heads.items())
     return _critical(
         "cluster",

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.codec import MalformedError, decode
+from replication._util.grouping import group_by_key
 from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
@@ -97,10 +98,11 @@ def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes
 
 def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
     """Return a line for each distinct answer that the voters' policies gave to the probe, except for failures."""
-    nodes: dict[str, list[str]] = {}
-    for node, probe in sorted(probes.items()):
-        if probe.answer and probe.code is not VerdictCode.POLICY_FAILED:
-            nodes.setdefault(probe.answer, []).append(node)
+    nodes = group_by_key(
+        (probe.answer, node)
+        for node, probe in sorted(probes.items())
+        if probe.answer and probe.code is not VerdictCode.POLICY_FAILED
+    )
     return [
         f"Permit probe passed on {', '.join(names)}. The probe is a test call without a transcript, so any verdict is "
         f"normal: {answer}"

@@ -6,9 +6,10 @@ guaranteed to block a call only if a commit quorum of voters runs it.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from replication._util.grouping import group_by_key
 from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.api.messages import PolicyInfo
 from replication.policy.settings import PolicyKind
@@ -55,10 +56,9 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
         voters: The number of voters.
         quorum: The commit quorum.
     """
-    runners = defaultdict[str, list[str]](list)
-    for node, policy in sorted(policies.items()):
-        for check in dict.fromkeys(policy.checks):
-            runners[check].append(node)
+    runners = group_by_key(
+        (check, node) for node, policy in sorted(policies.items()) for check in dict.fromkeys(policy.checks)
+    )
     unknown = max(voters - len(policies), 0)
     too_few = {check: ", ".join(nodes) for check, nodes in runners.items() if len(nodes) + unknown < quorum}
     for nodes, checks in _group(too_few).items():
@@ -83,7 +83,4 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
 
 def _group(values: Mapping[str, str]) -> dict[str, list[str]]:
     """Return the sorted names that have each value."""
-    groups = defaultdict[str, list[str]](list)
-    for name, value in sorted(values.items()):
-        groups[value].append(name)
-    return groups
+    return group_by_key((value, name) for name, value in sorted(values.items()))

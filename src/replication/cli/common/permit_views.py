@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from rich.console import RenderableType
 
 from agent_consensus.formats.escape import concat
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.activity.audit import proven_reviews, with_review
-from replication.activity.outcomes import Call, Outcome, Subject, decide_calls
+from replication.activity.outcomes import Call, Outcome, decide_calls
 from replication.activity.summary import CallSummary
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, table
@@ -83,9 +84,10 @@ def audit_report(
     calls = [with_review(call, reviews.get(call.request)) if call.is_confirmed else call for call in rows]
     decisions = {call.request: f"{call.proposal_id} pending" for call in reported if _is_pending(call)}
     decisions |= {call.request: _describe_review(reviews[call.request]) for call in calls if call.request in reviews}
-    by_call = defaultdict[Subject, list[AuditedVerdict]](list)
-    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
-        by_call[item.verdict.subject].append(item)
+    by_call = group_by_key(
+        (item.verdict.subject, item)
+        for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter))
+    )
     counts = Counter(item.status for item in verdicts)
     listing: list[RenderableType]
     if is_wide:

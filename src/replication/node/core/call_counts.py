@@ -8,7 +8,6 @@ The limit is above every threshold, so a flood cannot take the account below the
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeVar
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 
 from agent_consensus.formats.names import covers
 from replication._util.codec import CanonicalStruct, decode, encode
+from replication._util.grouping import group_by_key
 from replication._util.ratelimit import fair_shares
 
 STORAGE_PREFIX: Final = "counted "
@@ -147,9 +147,9 @@ class CallCounts:
 
     def _make_room(self, target: int, now_ms: int) -> None:
         self.expire(now_ms)
-        by_enforcer = defaultdict[str, list[list[CountedCall]]](list)
-        for (enforcer, _), calls in self._by_account.items():
-            by_enforcer[enforcer].append(list(calls.values()))
+        by_enforcer = group_by_key(
+            (enforcer, list(calls.values())) for (enforcer, _), calls in self._by_account.items()
+        )
         sizes = {enforcer: sum(map(len, accounts)) for enforcer, accounts in by_enforcer.items()}
         for enforcer, share in fair_shares(sizes, target).items():
             self._shrink(by_enforcer[enforcer], sizes[enforcer] - share, now_ms)

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from replication._util.grouping import group_by_key
 from replication._util.limits import format_proposal_id
 from replication.api.messages import GrantInfo, GrantOffer, VerdictInfo
 from replication.consensus.model import VoteValue
@@ -76,7 +77,5 @@ def grant_offers(
     if not grants:
         return ()
     granted = {info.grant.key for info in grants_in_force(store, agent, call.tool, store.state.time_ms)}
-    proposed: dict[tuple[str, ...], list[GrantInfo]] = {}
-    for info in proposed_grants(store, agent, call.tool):
-        proposed.setdefault(info.grant.key, []).append(info)
+    proposed = group_by_key((info.grant.key, info) for info in proposed_grants(store, agent, call.tool))
     return tuple(GrantOffer(grant, tuple(proposed.get(grant.key, ()))) for grant in grants if grant.key not in granted)

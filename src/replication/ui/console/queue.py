@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from agent_consensus.formats.names import account_of, lineage
+from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
@@ -95,7 +96,7 @@ async def read_page(
 
 
 def _by_agent(cache: ConsoleCache, calls: Iterable[ProposalInfo]) -> dict[str, list[ProposalInfo]]:
-    groups: dict[str, list[ProposalInfo]] = {}
-    for call in sorted(calls, key=lambda call: (kind_of(cache, call).rank, urgency(call))):
-        groups.setdefault(agent_of(call), []).append(call)
+    groups = group_by_key(
+        (agent_of(call), call) for call in sorted(calls, key=lambda call: (kind_of(cache, call).rank, urgency(call)))
+    )
     return dict(sorted(groups.items(), key=lambda group: len(group[1])))

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
+from replication._util.grouping import group_by_key
 from replication.activity.outcomes import Call
 from replication.api.messages import ApproverPolicy, FollowedGroup, Membership, ProposalInfo
 from replication.client import ClusterOverview
@@ -71,10 +72,9 @@ class Reason(NamedTuple):
 
 def main_reason(call: Call) -> Reason | None:
     """Return the most common reason for the objections to a call, or None if no voter objected."""
-    voters: dict[str, list[str]] = {}
-    for verdict in call.verdicts:
-        if verdict.value is not VerdictValue.ALLOW:
-            voters.setdefault(verdict.reason, []).append(verdict.voter)
+    voters = group_by_key(
+        (verdict.reason, verdict.voter) for verdict in call.verdicts if verdict.value is not VerdictValue.ALLOW
+    )
     reasons = (Reason(names, text) for text, names in voters.items())
     return max(reasons, key=lambda reason: len(reason.voters), default=None)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from agent_consensus.formats.escape import Escaped, concat
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.schema.records import ELLIPSIS, Explanation, FindingRecord
@@ -68,9 +69,7 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
     Args:
         signed: Each voter that signed an explanation, with the explanation, or None if it is not available.
     """
-    signers: dict[Explanation | None, list[str]] = {}
-    for voter, explanation in signed:
-        signers.setdefault(explanation, []).append(voter)
+    signers = group_by_key((explanation, voter) for voter, explanation in signed)
     return [
         ShownFindings(
             voters,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import PolicyInfo
 
@@ -73,11 +74,9 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
 
 def problems_by_nodes(policies: Mapping[str, PolicyInfo]) -> dict[PolicyProblem, list[str]]:
     """Return each distinct problem with the sorted names of the nodes that report it."""
-    nodes: dict[PolicyProblem, list[str]] = {}
-    for node, policy in sorted(policies.items()):
-        for problem in policy_problems(policy):
-            nodes.setdefault(problem, []).append(node)
-    return nodes
+    return group_by_key(
+        (problem, node) for node, policy in sorted(policies.items()) for problem in policy_problems(policy)
+    )
 
 
 def _clip(text: str, limit: int = MAX_ERROR_CHARACTERS) -> str:

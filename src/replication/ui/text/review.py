@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
+from replication._util.grouping import group_by_key
 from replication.api.messages import VerdictInfo
 from replication.schema.records import FindingRecord, Passage
 from replication.ui.text.calls import render_name
@@ -110,11 +111,12 @@ class Grounds:
 def collect_grounds(verdicts: Sequence[VerdictInfo], max_faulty: int) -> tuple[Grounds, list[Grounds]]:
     """Return what more than `max_faulty` voters signed, and the other items for each group of signers."""
     copies = Counter(verdict.explanation for verdict in verdicts)
-    signers: dict[tuple[str, object], list[str]] = {}
     # The most common explanation sets the order, so that one voter cannot rearrange the conversation.
-    for verdict in sorted(verdicts, key=lambda verdict: -copies[verdict.explanation]):
-        for entry in dict.fromkeys(_items(verdict)):
-            signers.setdefault(entry, []).append(verdict.voter_id)
+    signers = group_by_key(
+        (entry, verdict.voter_id)
+        for verdict in sorted(verdicts, key=lambda verdict: -copies[verdict.explanation])
+        for entry in dict.fromkeys(_items(verdict))
+    )
     confirmed = Grounds()
     others: dict[tuple[str, ...], Grounds] = {}
     for (name, item), voters in signers.items():

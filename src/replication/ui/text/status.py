@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import (
     ApprovalInfo,
@@ -18,7 +19,6 @@ from replication.api.messages import (
     ApproverPolicy,
     Decision,
     ExecutionOutcome,
-    FollowedGroup,
     Membership,
     ProposalInfo,
     ProposalStatus,
@@ -121,11 +121,12 @@ def describe_awaited_approvals(
     Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
     to, and groups without enrolled approvers are omitted. `is_partial` means that the caller has not asked all nodes.
     """
-    nodes: dict[FollowedGroup, list[str]] = {}
-    for node, reported in sorted(approver_policies.items()):
-        if not proposal.decided and proposal.vote_of(node) is None:
-            for followed in groups_for(reported, proposal):
-                nodes.setdefault(followed, []).append(node)
+    nodes = group_by_key(
+        (followed, node)
+        for node, reported in sorted(approver_policies.items())
+        if not proposal.decided and proposal.vote_of(node) is None
+        for followed in groups_for(reported, proposal)
+    )
     sentences = []
     for policy, names in nodes.items():
         group = [approver for approver in approvers if policy.group in approver.groups]

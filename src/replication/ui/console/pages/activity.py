@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import encode_name
+from replication._util.grouping import group_by_key
 from replication._util.times import host_time_ms, parse_time
 from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.errors import ReplicationError, UsageError
@@ -185,9 +186,7 @@ def _chart(counts: CallCounts) -> StackedChart:
 def call_row(call: Call, epochs: EpochChain) -> CallRow:
     """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
     reported = {verdict.voter for verdict in call.verdicts}
-    verdicts: dict[tuple[VerdictValue, str], list[str]] = {}
-    for verdict in call.verdicts:
-        verdicts.setdefault((verdict.value, verdict.reason), []).append(verdict.voter)
+    verdicts = group_by_key(((verdict.value, verdict.reason), verdict.voter) for verdict in call.verdicts)
     preview = preview_call(call.tool, call.arguments)
     rest = preview.removeprefix(render_name(call.tool))
     return CallRow(

@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from replication._util.grouping import group_by_key
 from replication.api.messages import LimitUsage
 from replication.errors import ReplicationError
 from replication.ui.console.cache import SURVEY_SECONDS
@@ -59,10 +60,9 @@ def combine(reports: Mapping[str, Sequence[LimitUsage]], max_faulty: int) -> tup
     confirmed = {definition for definition, count in counts.items() if count > max_faulty}
     shown = []
     for definition in sorted(confirmed):
-        by_value: dict[str, list[LimitUsage]] = {}
-        for limits in grouped.values():
-            for digest, usage in limits.get(definition, {}).items():
-                by_value.setdefault(digest, []).append(usage)
+        by_value = group_by_key(
+            (digest, usage) for limits in grouped.values() for digest, usage in limits.get(definition, {}).items()
+        )
         totals = [_totals(usages, max_faulty) for usages in by_value.values() if len(usages) > max_faulty]
         shown.append(ShownLimit(definition, sorted(totals, key=lambda item: (item.left, item.value))))
     return shown, [voter for voter, limits in grouped.items() if limits.keys() != confirmed]
