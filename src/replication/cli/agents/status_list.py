@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -23,7 +22,7 @@ from replication._util.metrics import MetricDescription
 from replication._util.systemd import notify_unless_start_fails
 from replication.api.renewal import is_renewal_failing
 from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import run_service
 from replication.errors import CallerError
 from replication.gate.cache import StatusListUnusableError, age_seconds
 from replication.gate.mirror import serve_mirror
@@ -97,8 +96,7 @@ def publish(
             await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known)), *steps)
 
     configure_logging("info", "status_list")
-    with suppress(KeyboardInterrupt):
-        until_stopped(work())
+    run_service(work())
 
 
 async def serve_metrics(

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Self, TypeVar
 
 from replication._util.tasks import cancel_all
+from replication.cli.common.output import note
 
 T = TypeVar("T")
 
@@ -98,6 +99,14 @@ def until_stopped(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine until it completes or the process receives SIGINT, SIGTERM or SIGHUP."""
     with StoppableRunner() as runner:
         return runner.run(work)
+
+
+def run_service(work: Coroutine[Any, Any, object], *last_lines: str) -> None:
+    """Run a coroutine whose normal end is a stop signal. After that signal, print `last_lines`."""
+    try:
+        until_stopped(work)
+    except KeyboardInterrupt:
+        note(*last_lines)
 
 
 async def until_first_ends(*coroutines: Coroutine[Any, Any, None]) -> None:

@@ -17,7 +17,7 @@ from rich.text import Text
 from replication._util.shell import shell_quote
 from replication.cli.common.options import ConnectionOptions, DirectoryOption, JsonOption, suggest_directory
 from replication.cli.common.output import CommandResult, note, print_results
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import run_service
 from replication.client import ClientConfig
 from replication.errors import CallerError
 from replication.ui.console.devices import ConsoleDirectory
@@ -103,10 +103,7 @@ def console(
             is_forwarded=forwarded,
             ready=lambda link: print_results(_link_result(link, voter, is_forwarded=forwarded), as_json=as_json),
         )
-    try:
-        until_stopped(server)
-    except KeyboardInterrupt:
-        note("The console has stopped.")
+    run_service(server, "The console has stopped.")
 
 
 def _link_result(link: str, voter: str, *, is_forwarded: bool) -> CommandResult:

@@ -17,7 +17,7 @@ from replication.cli.common.options import (
     trusted_epoch,
 )
 from replication.cli.common.output import note
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import run_service
 from replication.client import AsyncClient, ClientConfig
 from replication.consensus.holds import SELF_EXECUTING
 from replication.crypto.keys import SigningKey
@@ -94,10 +94,10 @@ def execute(
         else run_command(shlex.split(command), action_timeout)
     )
     with Journal(node_dir / "journal.db") as journal:
-        try:
-            until_stopped(_run_executor(node_dir, config, journal, act, actions, sync, retry or []))
-        except KeyboardInterrupt:
-            note("Stopped. An interrupted action is retried at the next start.")
+        run_service(
+            _run_executor(node_dir, config, journal, act, actions, sync, retry or []),
+            "Stopped. An interrupted action is retried at the next start.",
+        )
 
 
 async def _run_executor(

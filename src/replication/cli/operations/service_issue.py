@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Annotated
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.logs import configure_logging
 from replication.admin.enrollment.addresses import wildcard
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import run_service
 from replication.cli.operations.admin_issuer import IssuerDirOption, open_issuer, parse_lifetime
 from replication.client.config import parse_endpoint
 
@@ -45,5 +44,4 @@ def issue(
     host, port = split_address(issuer.settings.address)
     default = issuer.settings.address if is_loopback(host) else f"{wildcard(host)}:{port}"
     configure_logging("info", "issuer")
-    with suppress(KeyboardInterrupt):
-        until_stopped(IssuerService(issuer).run(listen or default, metrics))
+    run_service(IssuerService(issuer).run(listen or default, metrics))

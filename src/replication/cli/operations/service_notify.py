@@ -13,7 +13,7 @@ from replication._util.toml import read_toml
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, require_extra
 from replication.cli.common.output import CommandResult, note
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import run_service
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
 from replication.ui.notify.messages import NotificationBuilder, NotifySettings
@@ -53,10 +53,7 @@ def notify(
         return asyncio.run(_send_test(settings))
     client_config = options.viewer_config("notifier")
     builder = NotificationBuilder(settings, options.node or "")
-    try:
-        until_stopped(_notify(client_config, builder, state or config.with_suffix(".state")))
-    except KeyboardInterrupt:
-        note("Stopped.")
+    run_service(_notify(client_config, builder, state or config.with_suffix(".state")), "Stopped.")
     return None
 
 
