@@ -12,7 +12,7 @@ import re
 import socket
 import ssl
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
@@ -245,3 +245,25 @@ async def serve_http(
                 await asyncio.wait({*state.tasks}, timeout=STOP_SECONDS)
             for open_connection in [*state.connections]:
                 cast("_Protocol", open_connection).timeout_keep_alive_handler()
+
+
+def monitoring_application(
+    exporter: Callable[..., Awaitable[None]], paths: Collection[str], respond: Callable[[str], tuple[int, str]]
+) -> Callable[[Message, Receive, Send], Awaitable[None]]:
+    """Return an ASGI application for metrics and health checks.
+
+    Args:
+        exporter: The ASGI application that serves the metrics.
+        paths: The paths of the metrics.
+        respond: A function that returns the status and the line of text for any other path.
+    """
+
+    async def application(scope: Message, receive: Receive, send: Send) -> None:
+        if scope["path"] in paths:
+            await exporter(scope, receive, send)
+            return
+        status, text = respond(scope["path"])
+        await send({"type": "http.response.start", "status": status, "headers": []})
+        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
+
+    return application

@@ -9,7 +9,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Gauge, make_asgi_app
 
-from replication._util.http import Message, Receive, Send, serve_http
+from replication._util.http import monitoring_application, serve_http
 from replication._util.listener import listen_at
 from replication._util.metrics import MetricDescription
 
@@ -42,15 +42,10 @@ def start_endpoint(address: str, seconds_overdue: Callable[[], float]) -> None:
     """
     registry = CollectorRegistry()
     Gauge(_OVERDUE.name, _OVERDUE.help, registry=registry).set_function(seconds_overdue)
-    exporter = make_asgi_app(registry)
-
-    async def application(scope: Message, receive: Receive, send: Send) -> None:
-        if scope["path"] == "/metrics":
-            await exporter(scope, receive, send)
-            return
-        status, text = health(seconds_overdue()) if scope["path"] == "/healthz" else (404, "unknown path")
-        await send({"type": "http.response.start", "status": status, "headers": []})
-        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
-
+    application = monitoring_application(
+        make_asgi_app(registry),
+        ["/metrics"],
+        lambda path: health(seconds_overdue()) if path == "/healthz" else (404, "unknown path"),
+    )
     server = serve_http(application, listen_at(address, "--metrics"), connections=16)
     threading.Thread(target=asyncio.run, args=(server,), name="backup-metrics", daemon=True).start()

@@ -110,12 +110,11 @@ async def serve_metrics(
     `checks` maps further paths to functions that return a problem, or None. An unknown path gets the status 404, so
     that a probe with a misspelled path fails.
     """
-    from replication._util.http import Message, Receive, Send, serve_http
+    from replication._util.http import monitoring_application, serve_http
 
     registry = CollectorRegistry()
     for collector in (StatusListMetrics(syncs), _RenewalMetrics(), *others):
         registry.register(collector)
-    exporter = make_asgi_app(registry)
 
     def list_problem() -> str | None:
         return next((str(problem) for sync in syncs().values() if (problem := sync.problem())), None)
@@ -128,14 +127,7 @@ async def serve_metrics(
         problem = all_checks[path]()
         return (200, "ok") if problem is None else (503, problem)
 
-    async def application(scope: Message, receive: Receive, send: Send) -> None:
-        if scope["path"] in ("/", "/metrics"):
-            await exporter(scope, receive, send)
-            return
-        status, text = respond(scope["path"])
-        await send({"type": "http.response.start", "status": status, "headers": []})
-        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
-
+    application = monitoring_application(make_asgi_app(registry), ["/", "/metrics"], respond)
     with listen_at(address, "--metrics") as listener:
         await serve_http(application, listener, connections=16)
 
