@@ -101,7 +101,7 @@ async def _show_agent(
     listed = {call.proposal_id for call in details.pending_calls}
     page, calls, pending = await asyncio.gather(
         _page(console, request, agent_filter),
-        _recent_calls(console, name),
+        recent_calls(console, name, RECENT_CALLS, CALLS_SECONDS),
         console.cache.with_calls([item for item in console.cache.open if item.id in listed]),
     )
     return console.render(
@@ -122,11 +122,12 @@ async def _show_agent(
     )
 
 
-async def _recent_calls(console: Console, name: str) -> CallPage | None:
+async def recent_calls(console: Console, name: str, limit: int, seconds: float) -> CallPage | None:
+    """Return the newest calls of an agent or of all agents, or None if they are not available within `seconds`."""
     call_filter = CallFilter(agent="" if name == EVERY_TARGET else name)
     with suppress(ReplicationError, TimeoutError):
-        async with asyncio.timeout(CALLS_SECONDS):
-            return await list_calls(console.client, call_filter, limit=RECENT_CALLS)
+        async with asyncio.timeout(seconds):
+            return await list_calls(console.client, call_filter, limit=limit)
     return None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -13,18 +12,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.times import host_time_ms
-from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.errors import ReplicationError
 from replication.schema.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS
 from replication.ui.console.context import Console
 from replication.ui.console.offers import chosen_grants
+from replication.ui.console.pages.agents import recent_calls
 from replication.ui.console.pages.grants import is_in_force
 from replication.ui.console.review import load_review
 from replication.ui.console.stops import load_stop
@@ -54,7 +51,9 @@ async def _page(console: Console, request: Request) -> Response:
     calls = None
     shows_agent = bool(proposal.target) and proposal.action != GOVERNANCE and "x-live-update" not in request.headers
     if shows_agent:
-        earlier, calls = await asyncio.gather(_earlier_decisions(console, proposal), _recent_calls(console, proposal))
+        earlier, calls = await asyncio.gather(
+            _earlier_decisions(console, proposal), recent_calls(console, proposal.target, RECENT_CALLS, CONTEXT_SECONDS)
+        )
     submitted = cache.submitted_vote(proposal.id)
     return console.render(
         request,
@@ -74,15 +73,6 @@ async def _page(console: Console, request: Request) -> Response:
 async def _earlier_decisions(console: Console, proposal: ProposalInfo) -> ProposalPage:
     page = await console.cache.decisions(proposal.target, RECENT_DECISIONS)
     return structs.replace(page, items=tuple(await console.cache.with_calls(page.items)))
-
-
-async def _recent_calls(console: Console, proposal: ProposalInfo) -> CallPage | None:
-    """Return the newest calls of the proposal's agent, or None if they are not available in time."""
-    agent = "" if proposal.target == EVERY_TARGET else proposal.target
-    with suppress(ReplicationError, TimeoutError):
-        async with asyncio.timeout(CONTEXT_SECONDS):
-            return await list_calls(console.client, CallFilter(agent=agent), limit=RECENT_CALLS)
-    return None
 
 
 async def _vote(console: Console, request: Request) -> Response:
