@@ -142,15 +142,16 @@ def _reap(control: socket.socket, program: int) -> None:
         if pid == 0:
             return
         if pid == program and os.WIFSTOPPED(status):
-            _report(control, Message.STOPPED, os.WSTOPSIG(status))
+            send_message(control, Message.STOPPED, os.WSTOPSIG(status))
         elif pid == program:
             code = os.waitstatus_to_exitcode(status)
-            _report(control, Message.EXITED, max(0, -code))
+            send_message(control, Message.EXITED, max(0, -code))
             os._exit(code if code >= 0 else 128 - code)
 
 
-def _report(control: socket.socket, message: Message, number: int) -> None:
-    with suppress(OSError):  # A stopped supervisor does not read.
+def send_message(control: socket.socket, message: Message, number: int) -> None:
+    """Send a message without waiting, because the other side may be suspended or may have exited."""
+    with suppress(OSError):
         control.send(bytes([message, number]), socket.MSG_DONTWAIT)
 
 

@@ -15,9 +15,10 @@ import struct
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final
 
-from replication.sandbox.init import Message
+from replication.sandbox.init import Message, send_message
 from replication.sandbox.process_tree import BLOCKED, FORWARDED, SENT_BY_KERNEL, TERMINATING
 from replication.sandbox.streams import Copy, Streams, advance
 from replication.sandbox.terminal import RESET_MODES
@@ -55,6 +56,7 @@ class Job:
         cleanup: ExitStack,
     ) -> None:
         self._control = control
+        self._send = partial(send_message, control)
         self._tell_keeper = tell_keeper
         cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED))
         self._signals = _open_signals()
@@ -101,10 +103,6 @@ class Job:
             socket.send_fds(self._control, [bytes([Message.START, self._has_keyboard])], self._streams.inside)
         for descriptor in self._streams.inside:
             os.close(descriptor)
-
-    def _send(self, message: Message, number: int) -> None:
-        with suppress(OSError):  # The init is suspended or has exited.
-            self._control.send(bytes([message, number]), socket.MSG_DONTWAIT)
 
     def _end_lines(self, text: bytes) -> bytes:
         return text.replace(b"\n", b"\r\n") if self._has_keyboard and os.isatty(2) else text

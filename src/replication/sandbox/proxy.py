@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 import h11
 
 from replication._util.listener import RETRY_SECONDS
+from replication._util.tasks import cancel_all
 from replication.errors import AgentBlockedError, PermitDeniedError, ReplicationError
 from replication.sandbox.addresses import Address, family_of, is_public, parse_address
 from replication.sandbox.relay import CLOSE, FRAMING, Peer, discard_input, exchange, forwarded_headers, tunnel
@@ -88,8 +89,7 @@ class EgressProxy:
                 self._tasks.add(task)
                 task.add_done_callback(partial(self._release, connection))
         finally:
-            self.close_connections()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(self._tasks)
             self._resolver.shutdown(wait=False)
 
     def close_connections(self) -> None:
