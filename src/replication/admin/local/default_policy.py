@@ -74,15 +74,9 @@ def with_shipped_files(source: SourceFiles, policy: PolicySet) -> dict[str, byte
     copy = source.copy
     texts = read_policy(SHIPPED_DIRECTORY)
     for file in parse_policy(texts).files:
-        if agents := [agent for agent in file.content.agents or () if not _is_named(agent, policy)]:
+        if agents := [agent for agent in file.content.agents or () if not policy.own_file(agent)]:
             name = f"shipped-{Path(file.path).name}"
             if name in copy:
                 raise PolicyError(f"{source.directory / name}: acp dev uses this name for a shipped file. Rename it.")
             copy[name] = _AGENTS_KEY.sub(f"agents = {json.dumps(agents)}", texts[file.path], count=1).encode()
     return copy
-
-
-def _is_named(agent: str, policy: PolicySet) -> bool:
-    """Return whether a file other than the default file covers an agent."""
-    file = policy.select(agent)
-    return file is not None and file.content.agents is not None

@@ -135,7 +135,7 @@ def _only_agent(runs: Sequence[Run], current: PolicySet) -> str:
     """Return the agent that needs a file. An agent with a shipped file, or with one of its own, comes last."""
     names = _agents_in(runs)
     for policies in parse_policy(read_policy(SHIPPED_DIRECTORY)), current:
-        names = [name for name in names if not _own_file(name, policies)] or names
+        names = [name for name in names if not policies.own_file(name)] or names
     if not names:
         raise CallerError("There is no tool call to draft a policy from. Run your agent, and repeat this command.")
     if len(names) > 1:
@@ -145,12 +145,6 @@ def _only_agent(runs: Sequence[Run], current: PolicySet) -> str:
 
 def _agents_in(runs: Sequence[Run]) -> list[str]:
     return sorted({call.agent.partition("/")[0] for run in runs for call in run.calls})
-
-
-def _own_file(agent: str, policies: PolicySet) -> str:
-    """Return the path of the file that names an agent, or an empty string."""
-    file = policies.select(agent)
-    return "" if file is None or file.content.agents is None else file.path
 
 
 def _runs_of(agent: str, runs: Sequence[Run]) -> list[Run]:
@@ -191,7 +185,7 @@ def _activation(agent: str, output: Path, source: Path | None, current: PolicySe
     """Return the steps that keep the operator's present policy in force, and the path to load after them."""
     if source is None or all(replace(file.content, mode="enforce") == PolicyFile() for file in current.files):
         return ["The calls of any agent without a policy file will go to review."], output
-    if own := _own_file(agent, current):
+    if own := current.own_file(agent):
         return [f"The agent already has the file {own}. Copy the tables that you need into that file."], source
     if not source.is_dir():
         return [f"The cluster uses {source}. To keep it, move both files into a directory `policies`."], Path(

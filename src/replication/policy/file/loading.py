@@ -99,6 +99,11 @@ class PolicySet:
         """
         return next((self._by_agent[name] for name in lineage(fixed_name) if name in self._by_agent), None)
 
+    def own_file(self, agent: str) -> str:
+        """Return the path of the file that covers an agent, or an empty string if that is the default file or none."""
+        file = self.select(agent)
+        return "" if file is None or file.content.agents is None else file.path
+
     @property
     def entries(self) -> list[str]:
         """The functions of all custom checks, as "module:function"."""
