@@ -48,7 +48,7 @@ class AgentService:
     async def list_held_agents(self, request: messages.ListHeldAgentsRequest, _caller: Caller) -> messages.HeldAgents:
         """Return a page of the agents that have one kind of hold, or the holds on the agents that the request names."""
         _require_one_selection(request.names, request.action or request.prefix or request.after or request.page_size)
-        self._require_current()
+        require_current(self._status())
         if request.names:
             return messages.HeldAgents(await self._describe(request.names, MAX_LISTED_HOLDS), has_more=False)
         size = _page_size(request.page_size)
@@ -57,10 +57,8 @@ class AgentService:
 
     async def get_agent(self, request: messages.GetAgentRequest, _caller: Caller) -> messages.AgentRecord:
         """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
-        if not is_family(request.name):
-            problem = f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}"
-            raise field_error("name", problem)
-        self._require_current()
+        require_family("name", request.name)
+        require_current(self._status())
         calls = await self._driver.read(lambda store: _pending_calls(store.state, request.name))
         held = await self._describe(lineage(request.name), None)
         holds = tuple(hold for agent in held for hold in agent.holds)
@@ -80,10 +78,6 @@ class AgentService:
         agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in seen)
         return messages.SeenAgents(agents, len(rows) > size)
 
-    def _require_current(self) -> None:
-        if problem := not_ready_reason(self._status()):
-            raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
-
     async def _describe(self, names: Sequence[str], limit: int | None) -> tuple[HeldAgent, ...]:
         """Return those of the agents that have holds, each with up to `limit` holds, in several short reads."""
         summaries: dict[str, list[HoldSummary]] = {}
@@ -97,6 +91,18 @@ class AgentService:
         return tuple(
             HeldAgent(name, tuple(holds), len(summaries[name]) - len(holds)) for name, holds in details.items()
         )
+
+
+def require_family(field: str, name: str) -> None:
+    """Reject a request unless its field names an agent or all agents."""
+    if not is_family(name):
+        raise field_error(field, f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}")
+
+
+def require_current(status: messages.ClusterStatus) -> None:
+    """Raise `NoQuorumError` if the node's list of holds may be out of date."""
+    if problem := not_ready_reason(status):
+        raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
 
 
 def _page_size(requested: int) -> int:

@@ -40,8 +40,8 @@ from replication.ledger.state import State
 from replication.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
 from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
 from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
-from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc import responses
+from replication.node.rpc.agent_service import require_current, require_family
 from replication.node.rpc.grant_responses import grants_after, grants_in_force, proposed_grants
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
@@ -49,7 +49,7 @@ from replication.node.rpc.status_list_service import StatusListService
 from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
-from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
+from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
@@ -456,11 +456,9 @@ class ClientService:
         Raises:
             NoQuorumError: This node may be out of date.
         """
-        if not is_family(request.target):
-            raise field_error("target", f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}")
+        require_family("target", request.target)
         # The client builds a release from this response, and may submit it to another node.
-        if problem := not_ready_reason(self._status()):
-            raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
+        require_current(self._status())
         return await self._driver.read(lambda store: responses.holds(store.state, request.target))
 
     async def watch(self, request: messages.WatchRequest, _caller: Caller) -> AsyncIterator[EntryInfo]:
