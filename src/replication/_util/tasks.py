@@ -1,13 +1,15 @@
-"""Helpers that keep, share, cancel and wait for asyncio tasks."""
+"""Helpers that keep, share, cancel and wait for concurrent tasks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 Key = TypeVar("Key", bound=Hashable)
 
 
@@ -58,3 +60,12 @@ async def run_together(work: Iterable[Coroutine[Any, Any, object]]) -> None:
                 group.create_task(coroutine)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
+
+
+def map_in_threads(function: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
+    """Call a function on all items at once, so that a slow or faulty node cannot delay the calls to the others."""
+    threads = ThreadPoolExecutor(len(items) or 1)
+    try:
+        return list(threads.map(function, items))
+    finally:
+        threads.shutdown(wait=False)  # After Ctrl-C, the calls end when their client is closed.

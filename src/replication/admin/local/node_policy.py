@@ -10,16 +10,16 @@ from __future__ import annotations
 import fcntl
 import re
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.files import read_if_present, require_owned, write_file
 from replication._util.shell import shell_quote
+from replication._util.tasks import map_in_threads
 from replication._util.toml import ConfigError
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
 from replication.admin.local.default_policy import SHADOW_FILE, with_shipped_files
@@ -54,8 +54,6 @@ from replication.policy.source_record import (
 from replication.policy.worker import LOAD_SECONDS, policy_evaluator
 from replication.storage.database import Store
 from replication.verify.genesis_file import load_genesis
-
-T = TypeVar("T")
 
 RELOAD_SECONDS: Final = 5 * LOAD_SECONDS
 """The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""
@@ -249,16 +247,7 @@ def apply_cluster_policy(
 
 def reload_nodes(client: Client, nodes: Sequence[str]) -> list[NodeReload]:
     """Make nodes load their own files."""
-    return _concurrently(lambda node: _reload_node(client, node), nodes)
-
-
-def _concurrently(reload: Callable[[T], NodeReload], items: Sequence[T]) -> list[NodeReload]:
-    """Reload all nodes at once, so that a slow or faulty node cannot keep the others on the old policy."""
-    threads = ThreadPoolExecutor(len(items) or 1)
-    try:
-        return list(threads.map(reload, items))
-    finally:
-        threads.shutdown(wait=False)  # After Ctrl-C, the calls end when the client is closed.
+    return map_in_threads(lambda node: _reload_node(client, node), nodes)
 
 
 def _reload_node(client: Client, node: str) -> NodeReload:
@@ -399,7 +388,7 @@ def _remove_unused_shadow_file(directory: Path) -> None:
 
 
 def _apply(plans: Sequence[_Plan], client: Client | None) -> list[NodeReload]:
-    results = _concurrently(lambda plan: _install_and_reload(plan, client), plans)
+    results = map_in_threads(lambda plan: _install_and_reload(plan, client), plans)
     # The result of loading each distinct policy. One node that runs the policy proves it valid.
     errors = {
         plan.content: result.error for plan, result in zip(plans, results, strict=True) if _is_rejection(result.error)

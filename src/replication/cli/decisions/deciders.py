@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
+from replication._util.tasks import map_in_threads
 from replication.api.messages import ApproverPolicy, ClusterStatus, ProposalInfo
 from replication.cli.common.key_file import KeyFile, read_confirmed
 from replication.cli.common.output import note
@@ -141,11 +142,7 @@ def _policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicy
 
 def _at_each(voters: Sequence[str], request: Callable[[str], T]) -> list[T]:
     """Send a request to all voters at once. Raise the first error if all fail, and otherwise print the errors."""
-    threads = ThreadPoolExecutor(len(voters) or 1)
-    try:
-        outcomes = dict(zip(voters, threads.map(lambda voter: _attempt(request, voter), voters), strict=True))
-    finally:
-        threads.shutdown(wait=False)  # After Ctrl-C, the calls end when the client is closed.
+    outcomes = dict(zip(voters, map_in_threads(partial(_attempt, request), voters), strict=True))
     errors = {voter: outcome for voter, outcome in outcomes.items() if isinstance(outcome, ReplicationError)}
     if errors and len(errors) == len(voters):
         raise errors[voters[0]]
