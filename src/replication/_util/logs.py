@@ -24,6 +24,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Final, TextIO
 
+from replication._util.ratelimit import RateLimiter
+
 CALL_ID: Final[ContextVar[str]] = ContextVar("call_id", default="")
 """The ID of the RPC that the current task is handling, or an empty string."""
 
@@ -64,6 +66,19 @@ class LineFormatter(logging.Formatter):
             return json.dumps(parts)
         plain = _PLAIN.fullmatch
         return " ".join(f"{key}={value if plain(value) else json.dumps(value)}" for key, value in parts.items())
+
+
+class LimitedLog:
+    """A log of warnings that another party can cause. Each topic gets `burst` lines at once, then one per interval."""
+
+    def __init__(self, logger: logging.Logger, interval_seconds: float, burst: int = 1) -> None:
+        self._logger = logger
+        self._limiter = RateLimiter(1 / interval_seconds, burst)
+
+    def warning(self, message: str, *arguments: object, topic: str = "") -> None:
+        """Log a warning, unless its topic has exceeded the rate."""
+        if self._limiter.try_acquire(topic, time.monotonic()):
+            self._logger.warning(message, *arguments)
 
 
 def describe(error: BaseException) -> str:

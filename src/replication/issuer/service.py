@@ -31,6 +31,7 @@ from replication._util.codec import MalformedError, decode, encode
 from replication._util.files import KeyFileError, write_private
 from replication._util.http import connection_of, serve_http
 from replication._util.listener import listen_at
+from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication._util.systemd import notify_ready
 from replication.api.credentials import install_certificate
@@ -85,7 +86,7 @@ class IssuerService:
         self._directory = issuer.directory
         self._metrics = IssuerMetrics(issuer.directory)
         self._refusals = RateLimiter(REFUSALS_PER_SECOND, REFUSAL_BURST, MAX_REFUSAL_DELAY_SECONDS)
-        self._refusal_logs = RateLimiter(1 / REFUSAL_LOG_SECONDS, REFUSAL_LOG_BURST)
+        self._refusal_logs = LimitedLog(_log, REFUSAL_LOG_SECONDS, REFUSAL_LOG_BURST)
         self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -194,10 +195,15 @@ class IssuerService:
     async def _refuse(self, operation: str, request: Request, error: ReplicationError) -> Response:
         source = "" if request.client is None else request.client.host
         holder = connection_of(request.scope).holder
-        if self._refusal_logs.try_acquire(f"{holder} {error.reason}", time.monotonic()):
-            _log.warning(
-                "refused to %s %s at %s: %.400s [%s]", operation, holder or "a host", source, error, error.reason
-            )
+        self._refusal_logs.warning(
+            "refused to %s %s at %s: %.400s [%s]",
+            operation,
+            holder or "a host",
+            source,
+            error,
+            error.reason,
+            topic=f"{holder} {error.reason}",
+        )
         if not holder:
             await asyncio.sleep(self._refusals.reserve(source, time.monotonic()))
         if isinstance(error, IssuerError | KeyFileError):  # The message describes the issuer's own files.

@@ -8,11 +8,10 @@ nothing. `acp permits --outvoted` derives the same facts from the voters' verdic
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter, OrderedDict
 from typing import Final
 
-from replication._util.ratelimit import RateLimiter
+from replication._util.logs import LimitedLog
 from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
 
 OBJECTIONS: Final = frozenset({VerdictValue.DENY, VerdictValue.REVIEW})
@@ -37,7 +36,7 @@ class OutvotedObjections:
 
     def __init__(self) -> None:
         self.counts = Counter[tuple[str, str]]()
-        self._log_lines = RateLimiter(1 / LOG_INTERVAL_SECONDS, LOG_BURST)
+        self._log_lines = LimitedLog(logger, LOG_INTERVAL_SECONDS, LOG_BURST)
         self._allowed = OrderedDict[str, tuple[tuple[object, ...], set[str]]]()
         """The subject of each recent allowed call and the voters that may still object, by request digest."""
 
@@ -62,12 +61,12 @@ class OutvotedObjections:
         if verdict.request in self._allowed:
             self._allowed[verdict.request][1].discard(voter)
         self.counts[voter, verdict.value.value] += 1
-        if self._log_lines.try_acquire(voter, time.monotonic()):
-            logger.warning(
-                "the %s verdict of %s on a call of %r by %s was outvoted (%d so far); see acp permits --outvoted",
-                verdict.value.value,
-                voter,
-                verdict.tool,
-                verdict.agent,
-                self.counts[voter, verdict.value],
-            )
+        self._log_lines.warning(
+            "the %s verdict of %s on a call of %r by %s was outvoted (%d so far); see acp permits --outvoted",
+            verdict.value.value,
+            voter,
+            verdict.tool,
+            verdict.agent,
+            self.counts[voter, verdict.value],
+            topic=voter,
+        )

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import logging
 import re
-import time
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -22,7 +21,7 @@ from urllib.parse import unquote
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments, parse_json
-from replication._util.ratelimit import RateLimiter
+from replication._util.logs import LimitedLog
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
 from replication.gate.gate import MAX_NAMED_HOLDS, GateResult
 from replication.sidecar.adapter import (
@@ -48,7 +47,7 @@ _REINTERPRETING_HEADERS: Final = ("Content-Encoding", "X-Http-Method-Override", 
 MAX_TARGET_LENGTH: Final = 2048
 
 _log = logging.getLogger(__name__)
-_logged_refusals = RateLimiter(1 / 60, 1)
+_logged_refusals = LimitedLog(_log, 60)
 
 
 async def _authorize(request: Request) -> Response:
@@ -74,8 +73,7 @@ def _check_gate(result: GateResult, tool: str) -> Response:
     except PermitError as error:
         response = _refuse(error)
         # No voter sees this call, so the sidecar's log is the only record.
-        if _logged_refusals.try_acquire(result.agent.partition("/")[0], time.monotonic()):
-            _log.warning("refused at the gate: %s", error)
+        _logged_refusals.warning("refused at the gate: %s", error, topic=result.agent.partition("/")[0])
     decisions = ", ".join(hold.proposal_id for hold in result.holds[:MAX_NAMED_HOLDS])
     return replace(response, headers={**response.headers, "X-Acp-Decision": decisions}) if decisions else response
 

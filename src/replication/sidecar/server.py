@@ -7,7 +7,6 @@ import logging
 import re
 import socket
 import sys
-import time
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -20,7 +19,7 @@ from weakref import WeakValueDictionary
 from replication._util.addresses import is_loopback
 from replication._util.http import Message, Receive, Send, connection_of, serve_http
 from replication._util.listener import ANONYMOUS, MAX_CONNECTIONS, Connection, connection_limit
-from replication._util.ratelimit import RateLimiter
+from replication._util.logs import LimitedLog
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
 from replication.schema.secrets import mask_text
 from replication.sidecar import forward_auth
@@ -93,7 +92,7 @@ class Server:
         self._tokens = tokens
         self._max_open_requests = max_open_requests
         self._listeners: Mapping[socket.socket, ListenerSettings] = {}
-        self._warnings = RateLimiter(1 / 60, 1)
+        self._warnings = LimitedLog(_log, interval_seconds=60)
 
     async def serve(self, listeners: Mapping[socket.socket, ListenerSettings]) -> None:
         """Serve requests until the task is canceled."""
@@ -129,11 +128,6 @@ class Server:
         account = presumed_account(data, self._listeners[connection.listener], self._tokens)
         return account or (HEALTH_CHECKS if data.startswith(b"GET /healthz ") else ANONYMOUS)
 
-    def _warn(self, topic: str, message: str) -> None:
-        """Log a warning, at most once per minute for each topic."""
-        if self._warnings.try_acquire(topic, time.monotonic()):
-            _log.warning("%s", message)
-
     async def _respond(self, exchange: _Exchange, receive: Receive) -> Response:
         found = self._routes.get((exchange.scope["method"], exchange.path), _NOT_FOUND)
         route = forward_auth.ROUTE if exchange.listener.is_forward_auth else found
@@ -149,7 +143,7 @@ class Server:
             return route.refuse(PermitUnavailableError(problem))
         except Exception as error:  # Fail closed in the client's format. The error's text could contain arguments.
             frames = "".join(traceback.format_tb(error.__traceback__))
-            self._warn("internal", f"cannot handle a request: {type(error).__name__}\n{frames}")
+            self._warnings.warning("%s", f"cannot handle a request: {type(error).__name__}\n{frames}", topic="internal")
             return route.refuse(PermitUnavailableError("the sidecar had an internal error. See its log"))
 
     async def _handle(self, exchange: _Exchange, route: Route, receive: Receive, deadline: float) -> Response:
@@ -190,14 +184,16 @@ class Server:
         except PermitError as error:
             connection_of(exchange.scope).mark_used(exchange.listener.agent or ANONYMOUS)
             if exchange.path != "/healthz":
-                self._warn("authentication", f"refused a request on {exchange.listener.address}: {error}")
+                self._warnings.warning(
+                    "%s", f"refused a request on {exchange.listener.address}: {error}", topic="authentication"
+                )
             if not route.is_public:
                 raise
             return None
 
     def _over_quota(self, account: str, quota: str) -> PermitUnavailableError:
         problem = f"the account {account} has reached the sidecar's quota of {quota}"
-        self._warn(f"quota {account}", problem)
+        self._warnings.warning("%s", problem, topic=f"quota {account}")
         return PermitUnavailableError(f"{problem}. Try again later")
 
 

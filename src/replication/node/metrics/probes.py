@@ -10,7 +10,6 @@ import asyncio
 import logging
 import socket
 import threading
-import time
 from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
@@ -18,6 +17,7 @@ from http import HTTPStatus
 from typing import Final, Self
 
 from replication._util.listener import HttpResponse, Listener, ListenError, SingleRequestProtocol, listen_at
+from replication._util.logs import LimitedLog
 from replication.node.metrics.exporter import MAX_CONNECTIONS, health_response
 
 STARTING: Final = "the node is starting"
@@ -44,14 +44,12 @@ def try_listen(address: str, setting: str) -> socket.socket | None:
 
 async def listen_when_up(address: str, setting: str) -> socket.socket:
     """Return a listening socket as soon as the address can be bound. The node keeps voting meanwhile."""
-    next_warning = 0.0
+    log = LimitedLog(_log, BIND_WARNING_SECONDS)
     while True:
         try:
             return await asyncio.to_thread(listen_at, address, setting)  # Resolving a name can block.
         except ListenError as error:
-            if time.monotonic() >= next_warning:
-                _log.warning("%s Retrying every %g s.", error, BIND_RETRY_SECONDS)
-                next_warning = time.monotonic() + BIND_WARNING_SECONDS
+            log.warning("%s Retrying every %g s.", error, BIND_RETRY_SECONDS)
         await asyncio.sleep(BIND_RETRY_SECONDS)
 
 

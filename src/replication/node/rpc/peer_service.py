@@ -27,6 +27,7 @@ from google.protobuf.message import DecodeError
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, decode
 from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
@@ -91,7 +92,7 @@ class PeerService:
         self._driver = driver
         self._streams: dict[str, _Stream] = {}
         self._unverified_turn = asyncio.Lock()
-        self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
         self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, MAX_PAGE_DELAY_SECONDS)
         self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, MAX_MESSAGE_DELAY_SECONDS)
 
@@ -183,13 +184,12 @@ class PeerService:
 
     async def _receive_unverified(self, name: str, envelopes: AsyncIterator[bytes], context: Context) -> None:
         """Send this node's height to an unverified caller, and accept one small message from it."""
-        if self._warnings.try_acquire("", time.monotonic()):
-            _log.warning(
-                "the node at %s has a TLS certificate for %s, but did not prove the current key of such a voter. It "
-                "is a future or former voter, a voter whose new key this node has not learned yet, or an impostor.",
-                context.peer(),
-                name,
-            )
+        self._warnings.warning(
+            "the node at %s has a TLS certificate for %s, but did not prove the current key of such a voter. It "
+            "is a future or former voter, a voter whose new key this node has not learned yet, or an impostor.",
+            context.peer(),
+            name,
+        )
         await context.send_initial_metadata((self._height(),))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(UNVERIFIED_SECONDS):

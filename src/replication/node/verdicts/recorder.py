@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
-from replication._util.ratelimit import RateLimiter
+from replication._util.logs import LimitedLog
 from replication.node.core.permit_evaluator import Problem
 from replication.node.verdicts.permit_quotas import REQUEST_OVERHEAD_BYTES, ProblemCounter
 from replication.schema.permits import PermitRequest
@@ -158,7 +158,7 @@ class Recorder:
         self._thread = ThreadPoolExecutor(1, "recorder")
         self._backlog = Counter[tuple[str, ...]]()
         """The size of the waiting calls of each enforcement point and each account."""
-        self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
 
     def add(self, request: PermitRequest, transcript: Transcript | None) -> None:
         """Queue a call, or count it as not recorded if its owner's backlog is full."""
@@ -193,8 +193,7 @@ class Recorder:
 
     def _fail(self, request: PermitRequest, cause: str) -> None:
         self._problems.add(Problem.RECORDING_FAILED, request.enforcer, request.account)
-        if self._warnings.try_acquire("", time.monotonic()):
-            _log.warning("a tool call of %s at %s was not recorded: %s", request.account, request.enforcer, cause)
+        self._warnings.warning("a tool call of %s at %s was not recorded: %s", request.account, request.enforcer, cause)
 
 
 def _memory_of(request: PermitRequest) -> Counter[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -16,7 +15,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
-from replication._util.ratelimit import RateLimiter
+from replication._util.logs import LimitedLog
 from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
@@ -89,7 +88,7 @@ class VerdictKeeper:
         self._problems = problems
         self._verdict_logged = asyncio.Event()
         self._searching = asyncio.Lock()
-        self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
         self._replaced = checked.node_dir.data / REPLACED_FILE
         if (note := damage_note(self._path)).exists():
             _log.error(
@@ -232,13 +231,12 @@ class VerdictKeeper:
 
     def _report_drop(self, enforcer: str, account: str, count: int) -> None:
         self._problems.add(Problem.VERDICTS_DROPPED, enforcer, account, count)
-        if self._warnings.try_acquire("", time.monotonic()):
-            _log.warning(
-                "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
-                "permits.max_log_mib or the volume to keep them for permits.retention_days",
-                account,
-                enforcer,
-            )
+        self._warnings.warning(
+            "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
+            "permits.max_log_mib or the volume to keep them for permits.retention_days",
+            account,
+            enforcer,
+        )
 
     # ---------------------------------------------------------------------------------------------------------- queries
 
