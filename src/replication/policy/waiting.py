@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from replication._util.listener import connection_limit
+from replication._util.tasks import keep
 from replication.policy.engine import lost_evaluation, raised_evaluation
 from replication.policy.evaluation import Evaluation
 
@@ -72,10 +73,8 @@ class WaitingLoop(asyncio.SelectorEventLoop):
         waiting = _Waiting(ticket, cpu_seconds)
         context = copy_context()
         context.run(_current.set, waiting)
-        task = self.create_task(self._finish(waiting, pending), context=context)
+        task = keep(self._tasks, self.create_task(self._finish(waiting, pending), context=context))
         timer = self.call_later(self._timeout_seconds, self._expire, waiting, task)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: timer.cancel())
 
     def run_until_readable(self, descriptor: int) -> None:

@@ -36,6 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from replication._util.linux import PR_SET_PDEATHSIG
 from replication.errors import CallerError
 from replication.sandbox.cgroup import Cgroup
 
@@ -51,7 +52,6 @@ MAX_REAPED: Final = 1000
 PAUSE_SECONDS: Final = 0.1
 """The maximum time to wait for a child to exit before checking the process tree again."""
 
-_PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _CLONE_NEWNS: Final = 0x20000
@@ -180,7 +180,7 @@ class ProcessTree:
                 self._cgroup.join()
             if user:
                 user.become()
-            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
+            _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
         try:

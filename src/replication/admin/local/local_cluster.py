@@ -19,6 +19,7 @@ from typing import Final
 
 from agent_consensus._discovery import SOCKET_FILE
 from replication._util.addresses import UNIX
+from replication._util.linux import PR_SET_PDEATHSIG
 from replication.errors import OperatorError
 from replication.node.setup.directory import NodeDirectory, read_pid
 
@@ -33,7 +34,6 @@ Without -P, Python would search the working directory first and could import mod
 
 _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
-_PR_SET_PDEATHSIG: Final = 1
 
 
 def running_pid(node_dir: Path) -> int | None:
@@ -244,7 +244,7 @@ def _attach_to_this_process() -> Callable[[], None]:
     parent = os.getpid()
 
     def attach() -> None:
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent:  # The parent ended before the request.
             os._exit(1)
 
