@@ -143,7 +143,7 @@ class Server:
             return route.refuse(PermitUnavailableError(problem))
         except Exception as error:  # Fail closed in the client's format. The error's text could contain arguments.
             frames = "".join(traceback.format_tb(error.__traceback__))
-            self._warnings.warning("%s", f"cannot handle a request: {type(error).__name__}\n{frames}", topic="internal")
+            self._warnings.warning("cannot handle a request: %s\n%s", type(error).__name__, frames, topic="internal")
             return route.refuse(PermitUnavailableError("the sidecar had an internal error. See its log"))
 
     async def _handle(self, exchange: _Exchange, route: Route, receive: Receive, deadline: float) -> Response:
@@ -185,7 +185,7 @@ class Server:
             connection_of(exchange.scope).mark_used(exchange.listener.agent or ANONYMOUS)
             if exchange.path != "/healthz":
                 self._warnings.warning(
-                    "%s", f"refused a request on {exchange.listener.address}: {error}", topic="authentication"
+                    "refused a request on %s: %s", exchange.listener.address, error, topic="authentication"
                 )
             if not route.is_public:
                 raise
