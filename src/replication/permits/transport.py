@@ -239,16 +239,12 @@ class PermitTransport:
     async def collect(self, collector: VerdictCollector) -> None:
         """Send a permit request to all voters, and wait until its outcome is known or the request times out."""
         settled = asyncio.Event()
-        self._send(collector, settled.set)
-        await settled.wait()
-
-    def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         request = collector.request
         voters = collector.voters
         if not self._is_closed and (credentials := self._transport.credentials()) is not self._credentials:
             self._credentials = credentials
             self._replace_streams()
-        self._calls.open(collector, settled)
+        self._calls.open(collector, settled.set)
         if self._is_closed:
             self._calls.fail(voters.ids, _CLOSED)
             return
@@ -261,6 +257,7 @@ class PermitTransport:
                 self._calls.fail([voter.id], stream.failure, [request.digest])
             else:
                 stream.send(request, collector.transcript)
+        await settled.wait()
 
     def _replace_streams(self) -> None:
         """Send later requests over new streams, and close each old stream once it has no waiting request."""

@@ -392,7 +392,8 @@ class PermitService:
         message = await anext(messages, None)
         if message is None:
             return False
-        _require_size(message)
+        if len(message) > MAX_BATCH_BYTES:
+            raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
         # The streams of many replicas can all have passed the first check, and then receive their messages together.
         async with stream.quota.turn:
             await self._wait_for_quotas(stream)
@@ -840,11 +841,6 @@ def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
 def _size_of(request: PermitRequest) -> int:
     logged_bytes = min(len(request.arguments), MAX_LOGGED_BYTES)
     return len(request.line) + len(request.secrets) + logged_bytes + REQUEST_OVERHEAD_BYTES
-
-
-def _require_size(message: bytes) -> None:
-    if len(message) > MAX_BATCH_BYTES:
-        raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
 
 
 def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart], int]:
