@@ -18,7 +18,7 @@ from replication.cli.common import views
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import DeviceOption, YesOption, normalize_proposal_id, proposal_ids
 from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
-from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for, has_chosen
+from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for
 from replication.client import Client
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
 from replication.schema.connections import CONNECT
@@ -29,6 +29,7 @@ from replication.ui.text.calls import approval_extent, render_call
 from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_proposal
 from replication.ui.text.grants import format_end, grant_effect, grant_scope, open_proposal_for, parse_end
 from replication.ui.text.labels import label, word_for
+from replication.ui.text.status import has_chosen
 
 CallArgument = Annotated[
     str | None,

@@ -24,7 +24,7 @@ from replication.ledger.results import Reason
 from replication.policy.approvers import tool_approvers
 from replication.schema.grants import Grant
 from replication.schema.records import RequestGrant, RevokeGrant
-from replication.ui.text.status import find_vote, vote_counts
+from replication.ui.text.status import has_chosen, vote_counts
 
 T = TypeVar("T")
 Choice = Literal["approve", "reject"]
@@ -128,12 +128,6 @@ Decider = Operator | Approver
 def decider_for(client: Client, device: Path | None) -> Decider:
     """Return the approver of a device key, or else the operator. An approver never also casts a voter's vote."""
     return Operator(client) if device is None else Approver(client, device)
-
-
-def has_chosen(proposal: ProposalInfo, name: str, choice: Choice) -> bool:
-    """Return whether the audit log has this vote of a voter, or of an approver written as "@anna"."""
-    vote = find_vote(proposal, name)
-    return vote is not None and vote.value == choice
 
 
 def _policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicy]:

@@ -23,7 +23,7 @@ from replication.errors import ReplicationError
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
-from replication.ui.text.status import approvals_needed, find_vote, group_counts
+from replication.ui.text.status import approvals_needed, group_counts, has_chosen
 
 READ_SECONDS: Final = 3.0
 """How long the page of a call waits for the holds and the counted attacks of its agent."""
@@ -146,5 +146,4 @@ def _progress(proposal: ProposalInfo) -> tuple[bool, int, int, bool]:
 
 
 def _has_approved(user: ConsoleUser, proposal: ProposalInfo) -> bool:
-    votes = (find_vote(proposal, name) for name in user.identities)
-    return all(vote is not None and vote.value == "approve" for vote in votes)
+    return all(has_chosen(proposal, name, "approve") for name in user.identities)

@@ -19,7 +19,7 @@ from replication.ui.console.ballots import are_identical, ballot_for
 from replication.ui.console.cache import MIN_REFRESH_SECONDS
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed
-from replication.ui.text.status import find_vote
+from replication.ui.text.status import has_chosen
 
 CONFIRM_SECONDS: Final = 3.0
 """The time to wait until the nodes report a vote. The nodes that answer first may not have applied it yet."""
@@ -93,7 +93,7 @@ async def vote_on_calls(
 
 def _is_counted(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
     """Return whether a user's vote is in the audit log. A decision can come before all of the user's voters vote."""
-    counted = [(vote := find_vote(call, name)) is not None and vote.value == value for name in user.identities]
+    counted = [has_chosen(call, name, value) for name in user.identities]
     return any(counted) if call.decided else all(counted)
 
 

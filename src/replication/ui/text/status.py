@@ -61,6 +61,12 @@ def open_by_urgency(proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
     return sorted((item for item in proposals if not item.decided), key=urgency)
 
 
+def has_chosen(proposal: ProposalInfo, name: str, choice: str) -> bool:
+    """Return whether the audit log has this vote of a voter, or of an approver written as "@anna"."""
+    vote = find_vote(proposal, name)
+    return vote is not None and vote.value == choice
+
+
 def find_vote(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
     """Return the vote of a voter, or of an approver written as "@anna", or None if there is no such vote."""
     return next(
