@@ -28,6 +28,7 @@ from typing import Any, Final, TypeVar
 from replication._util.addresses import UNIX, split_address, unix_socket_path
 from replication._util.descriptors import opened
 from replication._util.linux import O_PATH
+from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError
 
@@ -314,7 +315,7 @@ class Listener:
         self._tls = tls
         self._connections: set[Connection] = set()
         self._has_connections = asyncio.Event()
-        self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
 
     async def serve(self, *sockets: socket.socket) -> None:
         """Accept connections on listening sockets until cancelled."""
@@ -341,8 +342,7 @@ class Listener:
             try:
                 accepted, address = await asyncio.get_running_loop().sock_accept(listener)
             except OSError as error:  # Log one line. The servers of asyncio log up to a hundred tracebacks per failure.
-                if self._warning_limiter.try_acquire("", time.monotonic()):
-                    _log.warning("cannot accept connections: %s", error.strerror)
+                self._warnings.warning("cannot accept connections: %s", error.strerror)
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if self._admits is not None and not await self._admits(address[0]):

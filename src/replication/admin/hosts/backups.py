@@ -47,6 +47,7 @@ from replication._util.codec import MalformedError, Number, TaggedStruct, decode
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.hosts.health import local_channel
+from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
@@ -88,7 +89,6 @@ MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 
 RPC_TIMEOUT_SECONDS: Final = 30.0
 
-SETTINGS_FILE: Final = "settings.toml"
 TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""

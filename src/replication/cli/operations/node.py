@@ -20,6 +20,7 @@ from replication._util.times import parse_duration_ms
 from replication.admin.hosts import backups
 from replication.admin.hosts.backup_schedule import BackupSeries
 from replication.admin.hosts.health import check_health
+from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult
@@ -258,7 +259,7 @@ def restore(
 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
     files, unpinned = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
-    settings_file = directory / backups.SETTINGS_FILE
+    settings_file = directory / SETTINGS_FILE
     token_file = directory / backups.TOKEN_FILE
     token_hint = f"Make {token_file} readable by the node's user, and replace the token if the host was compromised."
     return CommandResult(
