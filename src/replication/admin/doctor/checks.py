@@ -401,9 +401,7 @@ def _quorum_advice(overview: ClusterOverview) -> str:
 def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[Finding]:
     """Check the cluster ID, block height, signing state, clock and version that each node reports."""
     newest = max((voter.height for voter in overview.voters), default=0)
-    versions: dict[str, list[str]] = defaultdict(list)
     for node, status in observed.statuses.items():
-        versions[status.version].append(node)
         state = status.voter(node)
         skew = status.clock_skew_ms
         if observed.cluster_id not in (None, status.cluster_id):
@@ -444,6 +442,7 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
                     "whose timestamp is too far in the future."
                 ),
             )
+    versions = group_by_key((status.version, node) for node, status in observed.statuses.items())
     if len(versions) > 1:
         listed = "; ".join(f"{version}: {', '.join(nodes)}" for version, nodes in sorted(versions.items()))
         yield _warning(

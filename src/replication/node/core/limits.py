@@ -6,7 +6,6 @@ to warn the approvers. Safety does not depend on those totals being current, bec
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -14,6 +13,7 @@ from functools import lru_cache
 from heapq import nlargest
 from typing import Final
 
+from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication.api.messages import LimitUsage, Refusal
 from replication.ledger.results import Reason
@@ -113,11 +113,9 @@ class Limits:
 
     def usage(self, totals: Totals) -> Iterator[LimitUsage]:
         """Yield the use of each enforced limit, or of its fullest values of `per`, fullest first."""
-        by_limit = defaultdict[str, list[tuple[int, str]]](list)
-        for limit_id, per, used in _live_totals(totals):
-            by_limit[limit_id].append((used, per))
+        by_limit = group_by_key((limit_id, (used, per)) for limit_id, per, used in _live_totals(totals))
         for limit in self.enforced:
-            for used, per in nlargest(MAX_LISTED_VALUES, by_limit[limit.id]) or [(0, "")]:
+            for used, per in nlargest(MAX_LISTED_VALUES, by_limit.get(limit.id, ())) or [(0, "")]:
                 yield LimitUsage(
                     id=limit.id,
                     name=limit.name,

@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from replication._util.codec import encode
+from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication._util.turns import in_turns
 from replication.policy.checks.findings import Finding
@@ -102,9 +103,7 @@ def _in_turns_by(findings: list[Finding], fields: Sequence[str]) -> list[Finding
     if not fields or len(findings) < 2:
         return findings
     party_of = attrgetter(fields[0])
-    groups: dict[str, list[Finding]] = {}
-    for finding in findings:
-        groups.setdefault(party_of(finding), []).append(finding)
+    groups = group_by_key((party_of(finding), finding) for finding in findings)
     return in_turns((finding for group in groups.values() for finding in _in_turns_by(group, fields[1:])), party_of)
 
 
