@@ -139,7 +139,6 @@ __all__ = [
     "UnknownVoterError",
     "UsageError",
     "VerificationError",
-    "VotingBlocsTruncatedWarning",
 ]
 
 _MAX_TIME_MS: Final = 253_402_300_799_999

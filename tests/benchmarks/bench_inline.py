@@ -15,6 +15,7 @@ from tests.support.costly_calls import FAMILIES, POLICY, CostlyCall
 from tests.support.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
+from replication.node.rpc.permit_service import INLINE_SECONDS
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
@@ -30,7 +31,7 @@ def cpu_ms(call: CostlyCall) -> float:
         policy.evaluate_inline(encoded_call("read_ticket", {"path": "/a"}, transcript))
     encoded = encoded_call(call.tool, call.arguments or {}, record(transcript, call.entries))
     started = time.thread_time()
-    policy.evaluate_inline(encoded)
+    policy.evaluate_inline(encoded, lambda: time.thread_time() > started + 2 * INLINE_SECONDS)
     return 1000 * (time.thread_time() - started)
 
 

@@ -22,6 +22,11 @@ reads = true
 trusted = true
 [tools.send]
 content = ["body"]
+[tools."crm_*"]
+reads = true
+trusted = true
+[tools.listed]
+known = {{ to = {json.dumps([f"*@{number}.example" for number in range(500)])} }}
 [tools.ruled]
 content = ["*"]
 deny = {json.dumps(["args.a != args.a || " * 10 + "false"] * 19)}
@@ -88,6 +93,14 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
     "earlier call with many values": lambda size: CostlyCall(
         [*user("1"), *UNTRUSTED, *ran("send", "", to=[1] * (size // 3))]
     ),
+    "earlier calls with long names": lambda size: CostlyCall(
+        [
+            *user("a"),
+            *UNTRUSTED,
+            *(TranscriptEntry(EntryKind.CALL, "", f"crm_{n}" + "-.-a" * 13) for n in range(size // 64)),
+        ]
+    ),
+    "known patterns": lambda size: CostlyCall([*user("a"), *UNTRUSTED, *ran("listed", "", "x", to="a," * (size // 2))]),
     "many control values": lambda size: CostlyCall([], "send", {"to": _words(size, "{}.co").split()}),
     "long control value": lambda size: CostlyCall(user("a"), "send", {"to": ("a.-" * size)[:size]}),
     "links in content": lambda size: CostlyCall(user("a"), "send", {"body": (("a." * 16 + "a,") * size)[:size]}),

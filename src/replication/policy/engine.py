@@ -385,7 +385,7 @@ def import_function(entry: str, key: str, *, may_be_async: bool = False) -> Call
 
 
 def _import_advice(error: BaseException) -> str:
-    return "It must be installed or on PYTHONPATH." if isinstance(error, ImportError) else "Correct the module."
+    return "It must be installed or on PYTHONPATH." if isinstance(error, ModuleNotFoundError) else "Correct the module."
 
 
 class PolicyErrorLog:

@@ -132,7 +132,7 @@ class WaitingLoop(asyncio.SelectorEventLoop):
     def _answer(self, waiting: _Waiting, evaluation: Evaluation) -> None:
         if not waiting.is_answered:
             waiting.is_answered = True
-            # The node limits accounts whose lost evaluations cost CPU time. An outage is not the account's fault.
+            # The enforcement point pays for this CPU time, but is not to blame for an outage.
             free_seconds = WAITING_CPU_FRACTION * self._timeout_seconds if evaluation.is_lost else 0.0
             cpu_seconds = max(waiting.cpu_seconds - free_seconds, 0.0)
             self._respond(waiting.ticket, replace(evaluation, cpu_seconds=cpu_seconds))

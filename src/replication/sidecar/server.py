@@ -137,7 +137,8 @@ class Server:
                 return await self._handle(exchange, route, receive, deadline)
         except PermitError as error:
             error.args = (mask_text(str(error)),)  # The text can quote a name or a key of the call.
-            return route.refuse(error)
+            # A future that holds the error forms a cycle with its frames, which would keep the body in memory.
+            return route.refuse(error.with_traceback(None))
         except TimeoutError:
             problem = f"the sidecar could not decide within {route.timeout_seconds:g} s. Try again later"
             return route.refuse(PermitUnavailableError(problem))

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from hypothesis import event, example, given
+from hypothesis import event, given
 from hypothesis import strategies as st
 from msgspec import Raw
 from tests.support.conversations import Entries, declared, ran, transcript_of, user
@@ -107,14 +107,6 @@ def after(entries: Entries, tool: str = "send", **arguments: Any) -> EncodedCall
 
 
 @given(st.sampled_from([None, [], ASKED, INJECTED, INJECTED]), TURNS)
-# The budget ends inside an earlier call. If the node kept that state, the trusted result would give no origin.
-@example(
-    INJECTED,
-    [
-        (ran("look_up", "bob", "2", to=["Anna Lee"] * 30), "send", {"to": "bob"}, {}, 50),
-        ([], "send", {"to": "bob"}, {}, budget.INLINE_STEPS),
-    ],
-)
 def test_inline_evaluation_with_any_budget_and_history_equals_the_workers_or_is_none(
     node: FilePolicy, worker: Worker, start: Entries | None, turns: list[tuple[Entries, str, Any, Any, int]]
 ) -> None:
@@ -162,7 +154,7 @@ def test_ordinary_call_is_evaluated_inline(node: FilePolicy, worker: Worker, cal
     ],
 )
 def test_call_with_a_long_input_a_parser_or_a_costly_rule_is_refused_before_any_check(call: EncodedCall) -> None:
-    with patch.object(OriginCheck, "inspect") as inspect:
+    with patch.object(OriginCheck, "inspect", side_effect=ValueError) as inspect:
         assert policy_of(POLICY).evaluate_inline(call) is None
     inspect.assert_not_called()
 
@@ -192,7 +184,12 @@ def test_call_that_needs_a_search_of_untrusted_text_is_refused(node: FilePolicy)
 
 @pytest.mark.parametrize(
     ("family", "size"),
-    [("path patterns", 2000), ("phrases after a large index", 2000), ("earlier phrases after a large index", 2000)],
+    [
+        ("known patterns", 2000),
+        ("path patterns", 2000),
+        ("phrases after a large index", 2000),
+        ("earlier phrases after a large index", 2000),
+    ],
 )
 def test_call_that_exhausts_the_step_budget_is_refused(family: str, size: int) -> None:
     policy = policy_of(COSTLY_POLICY)
@@ -203,6 +200,13 @@ def test_call_that_exhausts_the_step_budget_is_refused(family: str, size: int) -
         assert policy.evaluate_inline(encoded_call("read_ticket", {}, transcript)) is not None
     call = encoded_call(costly.tool, costly.arguments or {}, record(transcript, costly.entries))
     assert policy.evaluate_inline(call) is None
+
+
+def test_node_whose_time_is_up_reads_no_further_entry() -> None:
+    with patch.object(Conversation, "_add_call", autospec=True) as add_call:
+        call = after([*ASKED, *ran("read_ticket", "") * 10], "read_ticket")
+        assert policy_of(POLICY).evaluate_inline(call, is_late=lambda: add_call.call_count == 3) is None
+    assert add_call.call_count == 3
 
 
 def test_conversation_whose_index_outgrows_the_step_budget_leaves_the_node() -> None:

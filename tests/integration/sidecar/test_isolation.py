@@ -7,10 +7,12 @@ The server runs in this process with an enforcer that the tests can block, so no
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import re
 import socket
 import threading
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -336,6 +338,22 @@ def test_large_body_that_never_finishes_parsing_blocks_only_its_account(
         run(tmp_path, scenario)
     finally:
         finished.set()
+
+
+def test_refused_bodies_are_freed_without_a_garbage_collection(tmp_path: Path) -> None:
+    async def scenario(bench: Bench) -> None:
+        request = bench.call("flood", unknown="x" * 2**20)
+        for _ in range(20):
+            assert (await bench.ask(request))[0] == 400
+        assert tracemalloc.get_traced_memory()[0] < 10 * 2**20
+
+    gc.disable()
+    tracemalloc.start()
+    try:
+        run(tmp_path, scenario)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 def test_stuck_or_crashing_handler_gets_unavailable_response(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

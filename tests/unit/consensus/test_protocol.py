@@ -26,7 +26,8 @@ from replication.consensus import (
     VoteValue,
 )
 from replication.consensus.analysis import find_blocs
-from replication.errors import ProposalLimitError, VotingBlocsTruncatedWarning
+from replication.consensus.errors import VotingBlocsTruncatedWarning
+from replication.errors import ProposalLimitError
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT

@@ -95,7 +95,7 @@ def test_transcript_pool_full_of_unfinished_uploads_ends_them_for_a_smaller_enfo
         pool = TranscriptPool(2 * MIB)
         for enforcer in "abcd":
             intake = TranscriptIntake[str](pool.cache_of(enforcer), lambda *_: None)
-            intake.receive(TranscriptPart(request="r", account="agent", base=EMPTY_HEAD, entries=bytes(480_000)))
+            intake.receive(TranscriptPart(request="r", account="agent", base=EMPTY_HEAD, entries=bytes(500_000)))
         assert len(store(pool, "quiet", "agent", 100_000)) == 1
         assert pool.used_bytes <= pool.max_bytes
 

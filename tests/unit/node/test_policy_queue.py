@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import Any
 from unittest.mock import patch
 
+from replication.node.runtime.policy_budget import PolicyBudget
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy.engine import ProposalInput
 from replication.policy.evaluation import Answer, Evaluation
@@ -173,5 +175,23 @@ def test_policy_queue_with_busy_owners_keeps_slots_for_new_account_and_new_enfor
         assert sum(target.startswith("busy-0/") for target in started) == 4 * 4
         assert len(started) <= 16 * 4
         queue.close()
+
+    asyncio.run(scenario())
+
+
+def test_policy_queue_serves_a_proposer_in_debt_only_when_it_must_drain() -> None:
+    async def scenario() -> None:
+        budget = PolicyBudget(0.01, 15)
+        for proposer, cpu_seconds in (("quiet", 0.001), ("flood", 15)):
+            budget.charge(proposer, cpu_seconds, cpu_seconds, time.monotonic())
+        answered = asyncio.Queue[str]()
+        policy: Any = FakePolicy()
+        queue = PolicyQueue[str]([policy], lambda _: True, lambda key, _: answered.put_nowait(key), budget=budget)
+        for proposer in ("flood", "quiet"):
+            queue.ask(proposer, incident("agent"), proposer)
+        assert (await answered.get(), answered.empty()) == ("quiet", True)
+        draining = asyncio.create_task(queue.drain())
+        await asyncio.wait([draining], timeout=10)
+        assert (draining.done(), answered.qsize()) == (True, 1)
 
     asyncio.run(scenario())

@@ -76,7 +76,7 @@ def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: 
                 Severity.CRITICAL if is_critical else Severity.WARNING,
                 _SUBJECT,
                 f"{node.voter_id} does not serve this enforcement point: {problem}",
-                "Check that the node is reachable. If the TLS certificate is revoked, enroll a new one.",
+                "Check that the node is reachable. If the TLS certificate is revoked, get a new one with acp join.",
             )
 
 

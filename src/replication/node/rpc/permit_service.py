@@ -92,7 +92,10 @@ from replication.storage.volume import Volume
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_SECONDS: Final = 0.02
-"""The CPU time for one message after which its remaining requests are sent to the policy process."""
+"""The CPU time for one message after which its remaining requests are sent to the policy process.
+
+The node abandons a single evaluation after twice that time.
+"""
 
 MESSAGE_MS: Final = 0.1
 """The CPU time that gRPC spends on one message."""
@@ -481,7 +484,7 @@ class PermitService:
         has_time = started < stream.inline_until and not self._inline_ms.is_exhausted(stream.owner, time.monotonic())
         if stream.prober or not has_time:  # A probe must test the worker too.
             return call
-        evaluation = self._policy.evaluate_inline(call)
+        evaluation = self._policy.evaluate_inline(call, lambda: time.thread_time() > started + 2 * INLINE_SECONDS)
         if (seconds := time.thread_time() - started) > FREE_INLINE_SECONDS:
             self._inline_ms.reserve(stream.owner, time.monotonic(), 1000 * seconds)
         if evaluation is None:

@@ -194,7 +194,9 @@ class PolicyQueue(Generic[Key]):
         return True
 
     async def drain(self) -> None:
-        """Wait until every input has been evaluated and reported."""
+        """Wait until every input has been evaluated and reported. No input waits for the budget any longer."""
+        self._budget = None
+        self._wake()
         while self._inputs or self._waiting or not all(task.done() for task in self._tasks.values()):
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from typing import Final
 
 MAX_STEPS: Final = 25_000
@@ -21,23 +23,30 @@ class TooComplexError(Exception):
     """The arguments are too large or too deeply nested to check."""
 
 
-class NeedsWorkerError(Exception):
+class NeedsWorkerError(BaseException):
     """The call needs more work than a node may do in its own process.
 
-    No check handles this error. An evaluation in the node therefore has either the worker's result, or none.
+    Like a cancellation, it is no `Exception`, so that no check handles it. An evaluation in the node therefore has
+    either the worker's result, or none.
     """
 
 
 class InlineBudget:
-    """The steps that remain for all work on one call in a node's own process."""
+    """The steps that remain for all work on one call in a node's own process.
 
-    def __init__(self) -> None:
+    Args:
+        is_late: A function that returns whether the node must give up anyway. The time of a step grows with the
+            policy's tables and patterns. Giving up changes no verdict, so the function may read a clock.
+    """
+
+    def __init__(self, is_late: Callable[[], bool]) -> None:
+        self._is_late = is_late
         self._steps: float = INLINE_STEPS
 
     def charge(self, steps: float) -> None:
         """Count `steps`, and raise `NeedsWorkerError` if the budget is used up."""
         self._steps -= steps
-        if self._steps < 0:
+        if self._steps < 0 or self._is_late():
             raise NeedsWorkerError
 
 
@@ -61,13 +70,16 @@ class Budget:
             NeedsWorkerError: The call has exceeded the inline budget.
         """
         steps += len(text) // STEP_CHARACTERS
-        if self.inline is not None:
-            self.inline.charge(steps)
+        self.charge_inline(steps)
         self._steps += steps
         if self._steps > self._max_steps:
             raise TooComplexError
 
+    def charge_inline(self, steps: float) -> None:
+        """Count steps only in a node's own process, so that they can change no verdict."""
+        if self.inline is not None:
+            self.inline.charge(steps)
+
     def require_worker(self) -> None:
         """Raise `NeedsWorkerError` in a node's own process, which runs no parser and searches no untrusted text."""
-        if self.inline is not None:
-            raise NeedsWorkerError
+        self.charge_inline(math.inf)

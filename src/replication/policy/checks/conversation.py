@@ -33,6 +33,8 @@ _INDEXED_STEP_CHARACTERS: Final = 16
 """The text that counts as one step if each of its words is hashed."""
 _PARSED_STEP_CHARACTERS: Final = 64
 """The text that counts as one step if it is only parsed as JSON, or searched for secrets."""
+_MATCHED_STEP_CHARACTERS: Final = 256
+"""The text that counts as one step if it is compared with a `known` pattern."""
 _MAX_TOOL_CHARACTERS: Final = 256
 
 _ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
@@ -162,15 +164,17 @@ class Conversation:
             return True
         patterns = [pattern for name, pattern in labels.known if matches_name(name, argument)]
         budget.charge(steps=len(patterns) // 8)
+        budget.charge_inline(len(patterns) * len(value.text) / _MATCHED_STEP_CHARACTERS)
         return any(matches_known(pattern, value) for pattern in patterns) or self._trusted.has_phrase(value, budget)
 
     def add(self, entry: TranscriptEntry, inline: InlineBudget | None = None) -> None:
         """Read the next entry of the transcript.
 
         Raises:
-            NeedsWorkerError: Checking an earlier call has used up `inline`. The state is then unusable.
+            NeedsWorkerError: `inline` is used up. The state is then unusable.
         """
         self._earlier_calls_budget.inline = inline
+        self._earlier_calls_budget.charge_inline(0)  # The steps are paid, but the time may be up.
         match entry.kind:
             case EntryKind.SYSTEM:
                 self._add_message(entry, self._labeling.trusts_system)

@@ -48,6 +48,8 @@ class Report:
         """Add the findings of a check, including those that it yields before it fails."""
         try:
             self.findings.extend(check())
+        except (KeyboardInterrupt, NeedsWorkerError):
+            raise
         except BaseException as error:  # including SystemExit, and panics of native parsers
             self.add_failure(name, error)
 
@@ -60,8 +62,6 @@ class Report:
 
     def add_failure(self, name: str, error: BaseException) -> None:
         """Record that a check could not finish."""
-        if isinstance(error, KeyboardInterrupt | NeedsWorkerError):
-            raise error
         if isinstance(error, TooComplexError):
             self.invalid.append(f"the call is too large or too complex for the {name} check; split it up")
             return
