@@ -144,6 +144,7 @@ def test_enforcer_over_its_policy_time_waits_while_another_is_served(cluster: Cl
         other.ask("neighbor")
         assert stream.ask("spinner", "spin", {"seconds": 1.8}).value == "allow"
         waiting = stream.send("fresh-name")
+        assert stream.ask("reader", "pay", [1]).value == "error", "the node has read the waiting request"
         served = other.ask("neighbor")
         [late] = stream.verdicts(waiting)
     assert (served.value, late.value) == ("allow", "allow")

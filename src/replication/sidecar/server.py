@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import re
 import socket
@@ -30,6 +31,13 @@ from replication.sidecar.tokens import TOKEN_PREFIX, TokenStore
 
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
 """The maximum size of a request body. Long strings reach the voters as digests, so a body can exceed a permit."""
+
+COLLECTION_BYTES: Final = 32 * 1024 * 1024
+"""The total size of request bodies after which the server collects garbage.
+
+An error can form a reference cycle with the frames that hold a body. Python's own trigger counts objects and not bytes,
+so it would leave gigabytes of refused bodies in memory.
+"""
 
 SPARE_CONNECTIONS: Final = 256
 """The connections that an account may have beyond its quota of open requests, which stay idle or receive a refusal."""
@@ -90,6 +98,7 @@ class Server:
         self._backend = backend
         self._routes = {(route.method, route.path): route for route in routes}
         self._tokens = tokens
+        self._uncollected_bytes = 0
         self._max_open_requests = max_open_requests
         self._listeners: Mapping[socket.socket, ListenerSettings] = {}
         self._warnings = LimitedLog(_log, interval_seconds=60)
@@ -137,8 +146,7 @@ class Server:
                 return await self._handle(exchange, route, receive, deadline)
         except PermitError as error:
             error.args = (mask_text(str(error)),)  # The text can quote a name or a key of the call.
-            # A future that holds the error forms a cycle with its frames, which would keep the body in memory.
-            return route.refuse(error.with_traceback(None))
+            return route.refuse(error)
         except TimeoutError:
             problem = f"the sidecar could not decide within {route.timeout_seconds:g} s. Try again later"
             return route.refuse(PermitUnavailableError(problem))
@@ -171,6 +179,10 @@ class Server:
                 _require_small_body(len(body))
                 if account.open_bytes > MAX_OPEN_BYTES:
                     raise self._over_quota(name, f"{MAX_OPEN_BYTES} bytes in open requests")
+            self._uncollected_bytes += len(body)
+            if self._uncollected_bytes > COLLECTION_BYTES:
+                self._uncollected_bytes = 0
+                gc.collect()
             target = scope["method"], exchange.path, scope["query_string"].decode()
             request = Request(*target, scope["headers"], bytes(body), deadline, caller, account, self._backend)
             body.clear()

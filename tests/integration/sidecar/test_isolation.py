@@ -340,7 +340,9 @@ def test_large_body_that_never_finishes_parsing_blocks_only_its_account(
         finished.set()
 
 
-def test_refused_bodies_are_freed_without_a_garbage_collection(tmp_path: Path) -> None:
+def test_refused_bodies_are_freed_without_automatic_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "COLLECTION_BYTES", 3 * 2**20)
+
     async def scenario(bench: Bench) -> None:
         request = bench.call("flood", unknown="x" * 2**20)
         for _ in range(20):

@@ -91,11 +91,11 @@ def audit_report(
     counts = Counter(item.status for item in verdicts)
     listing: list[RenderableType]
     if is_wide:
-        listing = [table("", _WIDE_COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls])]
+        listing = [table("", _WIDE_COLUMNS, [_row(call, by_call.get(call.subject, ()), decisions) for call in calls])]
     elif is_timeline:
-        listing = [line for call in calls for line in _timeline_lines(call, by_call[call.subject])]
+        listing = [line for call in calls for line in _timeline_lines(call, by_call.get(call.subject, ()))]
     else:
-        listing = [table("", _BRIEF_COLUMNS, [_brief_row(call, by_call[call.subject]) for call in calls])]
+        listing = [table("", _BRIEF_COLUMNS, [_brief_row(call, by_call.get(call.subject, ())) for call in calls])]
     return CommandResult(
         {
             "calls": [call_document(call) for call in calls],

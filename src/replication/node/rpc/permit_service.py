@@ -423,8 +423,7 @@ class PermitService:
         """Start the evaluation of the permit requests in one message."""
         now_ms = self._begin_turn()
         requests, parts, stream.skew_ms = _read_message(message, PROBE_NAME if stream.prober else stream.owner)
-        wanted_parts = parts if self._wants_transcripts() else ()
-        endings = [(part.request, stream.transcripts.receive(part)) for part in wanted_parts]
+        endings = [(part.request, stream.transcripts.receive(part)) for part in parts if self._wants_transcripts()]
         size = sum(map(_size_of, requests))
         stream.unanswered_bytes += size
         stream.quota.received(size)

@@ -92,8 +92,7 @@ class ActivePolicy:
         if self.proposal_worker is not None and self.evaluates_proposals:
             await self.proposal_worker.start()
         else:
-            for worker in self.permit_workers:
-                await worker.start()
+            await self.warm_up()
         self._info = self._describe()
 
     @property

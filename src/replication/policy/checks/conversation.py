@@ -323,8 +323,7 @@ def reading_steps(entry: TranscriptEntry, labeling: Labeling) -> float:
         labels = labeling.labels_of(entry.tool) if entry.tool else Labels()
         if not labels.trusted and labels.trusted_fields and is_yaml(text):
             return math.inf
-        if not labels.trusted and not labels.trusted_fields:
-            text = ""
+        text = text if labels.trusted or labels.trusted_fields else ""
     characters = len(text) + len(entry.tool) + len(entry.call_id)
     return 1 + characters / (_INDEXED_STEP_CHARACTERS if is_indexed else _PARSED_STEP_CHARACTERS)
 

@@ -143,14 +143,11 @@ class OriginCheck:
         elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(NO_CONTROL_VALUE)
         can_be_granted = not findings  # No grant removes an objection to the whole call.
-        sources: tuple[Source, ...] = ()
-        searches: dict[_Checked, Search] = {}
-        if missing:
-            if transcript:
-                budget.require_worker()  # The search for the sources reads the whole transcript.
-            sources = tuple(_sources(conversation, transcript))
-            texts = {item: _searched_text(item.value) for item in _to_search(missing)}
-            searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
+        if missing and transcript:
+            budget.require_worker()  # The search for the sources reads the whole transcript.
+        sources = tuple(_sources(conversation, transcript)) if missing else ()
+        texts = {item: _searched_text(item.value) for item in _to_search(missing)}
+        searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
         for item in missing:
             finding = _finding(item, conversation, searches.get(item))
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
