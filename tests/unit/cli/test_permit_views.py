@@ -12,6 +12,7 @@ from replication.cli.common.permit_views import audit_report
 from replication.verify.permits import PermitAudit
 
 
+@pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("view", [{"is_wide": True}, {"is_wide": False}, {"is_wide": False, "is_timeline": True}])
 def test_audit_report_with_a_reported_call_that_has_no_proof_lists_it(view: dict[str, Any]) -> None:
     call = Call("ab" * 32, START_MS, "enforcer", "agent-7", "pay", Outcome.ALLOWED)
