@@ -19,7 +19,7 @@ from replication.node.rpc.permit_service import INLINE_SECONDS
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
-SIZES = 2000, 4000, 8000, 12_000, 15_500, 32_000, 63_000
+SIZES = 2000, 4000, 5200, 8000, 12_000, 15_500, 32_000, 63_000
 
 
 def cpu_ms(call: CostlyCall) -> float:
@@ -39,7 +39,7 @@ def main() -> None:
     """Print the slowest call of each family, slowest first."""
     rows = []
     for name, family in FAMILIES.items():
-        sizes = SIZES[:4] if family(0).history else SIZES
+        sizes = SIZES[:5] if family(0).history else SIZES
         rows.append((*max((cpu_ms(family(size)), size) for size in sizes), name))
     print("| Hostile call | Characters | CPU time |\n|---|--:|--:|")
     for milliseconds, size, name in sorted(rows, reverse=True):

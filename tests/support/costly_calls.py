@@ -116,5 +116,5 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
 }
 """For each kind of work, a function that returns a call with about that many characters."""
 
-WORST = FAMILIES["ideographs"](15_500)
+WORST = FAMILIES["trusted result with many values"](15_500)
 """The slowest call that `tests/benchmarks/bench_inline.py` has found."""

@@ -84,6 +84,7 @@ def test_node_evaluates_ordinary_calls_itself_except_for_an_enforcer_with_many_s
         assert is_inline(cluster, honest)
 
 
+@pytest.mark.exclusive
 def test_quarantine_while_three_enforcers_send_the_worst_calls_commits_without_a_view_change(cluster: Cluster) -> None:
     stop = Event()
     answered = Counter[tuple[str, str]]()

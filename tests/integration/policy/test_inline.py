@@ -163,6 +163,7 @@ def test_call_with_a_long_input_a_parser_or_a_costly_rule_is_refused_before_any_
     "entries",
     [
         user("word " * 4000),
+        user("\N{CJK UNIFIED IDEOGRAPH-4E00}" * 6000),
         ran("look_up", "word " * 4000),
         ran("list_orders", "owner: bob"),
         ran("send", "", body="word " * 4000),

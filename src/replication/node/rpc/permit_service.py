@@ -229,7 +229,7 @@ class PermitService:
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
-        self._inline_ms = RateLimiter(1000 * permit_quotas.ENFORCER_INLINE_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
+        self._inline_ms = RateLimiter(1000 * permit_quotas.ENFORCER_INLINE_SHARE, BURST_MS // 4, MAX_PAUSE_SECONDS)
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
         driver.on_hold = self._clear_family
 

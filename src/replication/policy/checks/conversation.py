@@ -29,9 +29,9 @@ MAX_ENTRY_CHARACTERS: Final = 2**18
 MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
 
-_INDEXED_STEP_CHARACTERS: Final = 16
+_INDEXED_STEP_BYTES: Final = 16
 """The text that counts as one step if each of its words is hashed."""
-_PARSED_STEP_CHARACTERS: Final = 64
+_PARSED_STEP_BYTES: Final = 64
 """The text that counts as one step if it is only parsed as JSON, or searched for secrets."""
 _MATCHED_STEP_CHARACTERS: Final = 256
 """The text that counts as one step if it is compared with a `known` pattern."""
@@ -324,8 +324,9 @@ def reading_steps(entry: TranscriptEntry, labeling: Labeling) -> float:
         if not labels.trusted and labels.trusted_fields and is_yaml(text):
             return math.inf
         text = text if labels.trusted or labels.trusted_fields else ""
-    characters = len(text) + len(entry.tool) + len(entry.call_id)
-    return 1 + characters / (_INDEXED_STEP_CHARACTERS if is_indexed else _PARSED_STEP_CHARACTERS)
+    # Bytes count instead of characters, because in Chinese and Japanese each character is a word.
+    size = len(text[:MAX_ENTRY_CHARACTERS].encode()) + len(entry.tool) + len(entry.call_id)
+    return 1 + size / (_INDEXED_STEP_BYTES if is_indexed else _PARSED_STEP_BYTES)
 
 
 def _call_key(entry: TranscriptEntry) -> tuple[str, str]:
