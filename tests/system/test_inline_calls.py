@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
@@ -60,12 +60,18 @@ def send_worst(stream: Stream) -> list[PermitRequest]:
     return stream.send("flood", WORST.tool, WORST.arguments, transcript=transcript)
 
 
-def is_inline(cluster: Cluster, stream: Stream) -> bool:
-    """Return whether an ordinary call overtakes an invalid one, which the node always answers at once."""
+def send_long(stream: Stream) -> list[PermitRequest]:
+    """Send the first call after a long message, which takes most of the step budget."""
+    transcript = transcript_of(user(f"{next(_numbers)} {'word ' * 2000}"))
+    return stream.send("agent", "read_ticket", transcript=transcript)
+
+
+def is_inline(cluster: Cluster, stream: Stream, send: Callable[[Stream], list[PermitRequest]] = send_ordinary) -> bool:
+    """Return whether a call overtakes an invalid one, which the node always answers at once."""
     with stopped_workers(cluster):
-        ordinary = send_ordinary(stream)
+        requests = send(stream)
         invalid = stream.ask("agent", "send", [1])
-    [verdict] = stream.verdicts(ordinary)
+    [verdict] = stream.verdicts(requests)
     assert verdict.value == "allow"
     return verdict.number < invalid.number
 
@@ -77,11 +83,23 @@ def test_node_evaluates_ordinary_calls_itself_except_for_an_enforcer_with_many_s
         assert is_inline(cluster, hostile)
 
         def has_lost_its_share() -> bool:
-            hostile.verdicts(send_worst(hostile))
+            hostile.verdicts([request for _ in range(10) for request in send_worst(hostile)])
             return not is_inline(cluster, hostile)
 
         until(has_lost_its_share, "the hostile enforcement point's calls go to the worker")
         assert is_inline(cluster, honest)
+
+
+def test_node_after_slow_evaluations_of_some_enforcers_starts_none_for_another(cluster: Cluster) -> None:
+    def is_refused() -> bool:
+        with stream_to(cluster, f"new-{next(_numbers)}") as hostile:
+            hostile.verdicts([request for _ in range(4) for request in send_worst(hostile)])
+        return not is_inline(cluster, honest, send_long)
+
+    with stream_to(cluster, "honest") as honest:
+        until(lambda: is_inline(cluster, honest, send_long), "the node evaluates a long call")
+        until(is_refused, "a long call goes to the worker")
+        until(lambda: is_inline(cluster, honest), "the node still evaluates ordinary calls")
 
 
 @pytest.mark.exclusive

@@ -106,6 +106,9 @@ STREAM_MS: Final = 2.0
 FREE_INLINE_SECONDS: Final = 0.002
 """The CPU time of an inline evaluation above which it counts toward `ENFORCER_INLINE_SHARE`."""
 
+REDUCED_STEPS: Final = 0.2
+"""The fraction of its steps that each call gets while all slow evaluations together exceed that share."""
+
 BURST_MS: Final = 250
 """The CPU time that an enforcement point may use at once."""
 
@@ -295,10 +298,16 @@ class PermitService:
             self._on_evaluation(queued, evaluation if policy is self._policy else _uncached(evaluation))
 
         # A new policy starts with a full budget, because the old policy's costs say nothing about it.
-        settings = self._settings
-        budget = PolicyBudget(settings.policy_cpu_percent / 100, settings.timeout_seconds * settings.workers)
+        budget = PolicyBudget(
+            self._settings.policy_cpu_percent / 100, self._settings.timeout_seconds * self._settings.workers
+        )
         return PolicyQueue(
-            policy.permit_workers, self._should_evaluate, on_evaluation, settings.concurrency, policy.errors, budget
+            policy.permit_workers,
+            self._should_evaluate,
+            on_evaluation,
+            self._settings.concurrency,
+            policy.errors,
+            budget,
         )
 
     async def stop(self) -> None:
@@ -483,9 +492,15 @@ class PermitService:
         has_time = started < stream.inline_until and not self._inline_ms.is_exhausted(stream.owner, time.monotonic())
         if stream.prober or not has_time:  # A probe must test the worker too.
             return call
-        evaluation = self._policy.evaluate_inline(call, lambda: time.thread_time() > started + 2 * INLINE_SECONDS)
+        evaluation = self._policy.evaluate_inline(
+            call,
+            lambda: time.thread_time() > started + 2 * INLINE_SECONDS,
+            # The slow evaluations of several enforcement points could otherwise add up and delay the heartbeats.
+            REDUCED_STEPS if self._inline_ms.is_exhausted(EVERY_TARGET, time.monotonic()) else 1.0,
+        )
         if (seconds := time.thread_time() - started) > FREE_INLINE_SECONDS:
-            self._inline_ms.reserve(stream.owner, time.monotonic(), 1000 * seconds)
+            for name in (stream.owner, EVERY_TARGET):
+                self._inline_ms.reserve(name, time.monotonic(), 1000 * seconds)
         if evaluation is None:
             return call
         self._queue.errors.add(call, evaluation)

@@ -121,14 +121,14 @@ class ActivePolicy:
         for worker in self.permit_workers:
             await worker.start()
 
-    def evaluate_inline(self, call: EncodedCall, is_late: Callable[[], bool]) -> Evaluation | None:
+    def evaluate_inline(self, call: EncodedCall, is_late: Callable[[], bool], fraction: float) -> Evaluation | None:
         """Evaluate an ordinary tool call in the node's own process, or return None if the call needs a worker.
 
         The first call starts to load the policy in a thread. No request waits for that.
         """
         if self._loading is None and self.policy_set is not None:
             self._loading = asyncio.get_running_loop().run_in_executor(None, self._load_inline)
-        return None if self._inline is None else self._inline.evaluate_inline(call, is_late)
+        return None if self._inline is None else self._inline.evaluate_inline(call, is_late, fraction)
 
     def _load_inline(self) -> None:
         self._inline = self.permit_workers[0].load_inline(self._index_bytes)

@@ -37,11 +37,12 @@ class InlineBudget:
     Args:
         is_late: A function that returns whether the node must give up anyway. The time of a step grows with the
             policy's tables and patterns. Giving up changes no verdict, so the function may read a clock.
+        fraction: The part of `INLINE_STEPS` that the node can spare now.
     """
 
-    def __init__(self, is_late: Callable[[], bool]) -> None:
+    def __init__(self, is_late: Callable[[], bool], fraction: float) -> None:
         self._is_late = is_late
-        self._steps: float = INLINE_STEPS
+        self._steps = fraction * INLINE_STEPS
 
     def charge(self, steps: float) -> None:
         """Count `steps`, and raise `NeedsWorkerError` if the budget is used up."""

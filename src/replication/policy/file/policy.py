@@ -102,14 +102,16 @@ class FilePolicy:
         report = Report()
         return self._select(policy_input.account, report).evaluate(policy_input, report)
 
-    def evaluate_inline(self, encoded: EncodedCall, is_late: Callable[[], bool] = lambda: False) -> Evaluation | None:
+    def evaluate_inline(
+        self, encoded: EncodedCall, is_late: Callable[[], bool] = lambda: False, fraction: float = 1.0
+    ) -> Evaluation | None:
         """Return what `evaluate` returns for a tool call, or None if the call could keep a node's own process busy.
 
-        The policy must have neither a custom check nor a judge. For `is_late`, see `InlineBudget`.
+        The policy must have neither a custom check nor a judge. For the other arguments, see `InlineBudget`.
         """
         if len(encoded.arguments) + len(encoded.context) + len(encoded.request) > INLINE_INPUT_BYTES:
             return None
-        report = Report(inline=InlineBudget(is_late))
+        report = Report(inline=InlineBudget(is_late, fraction))
         policy = self._select(encoded.account, report)
         if policy.restrictions_of(encoded.tool).needs_worker:
             return None
