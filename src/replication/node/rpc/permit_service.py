@@ -103,7 +103,7 @@ MESSAGE_MS: Final = 0.1
 STREAM_MS: Final = 2.0
 """The CPU time that is charged for opening and closing a stream."""
 
-FREE_INLINE_SECONDS: Final = 0.002
+FREE_INLINE_SECONDS: Final = 0.005
 """The CPU time of an inline evaluation above which it counts toward `ENFORCER_INLINE_SHARE`."""
 
 REDUCED_STEPS: Final = 0.2
