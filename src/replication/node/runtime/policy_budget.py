@@ -19,7 +19,7 @@ Fair queuing is enough for evaluations of similar cost.
 FREE_FRACTION: Final = 0.05
 """The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
 
-BURST_MS: Final = 1000
+BURST_MS: Final = 500
 """The CPU time that an enforcement point may use at once."""
 
 CONTENTION_SECONDS: Final = 60
