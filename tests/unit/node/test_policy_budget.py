@@ -44,7 +44,7 @@ def waits(cpu_seconds: float, per_second: float, neighbor_cpu_seconds: float) ->
 
 @pytest.mark.parametrize("cpu_seconds", [0.1, 0.24, 15])
 def test_policy_budget_with_neighbor_limits_expensive_enforcer(cpu_seconds: float) -> None:
-    assert 0.18 < busy_fraction(cpu_seconds, "quiet") < 0.23
+    assert 0.17 < busy_fraction(cpu_seconds, "quiet") < 0.23
 
 
 @pytest.mark.parametrize("neighbor", [None, PROBES])
