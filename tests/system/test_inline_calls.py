@@ -7,7 +7,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from threading import Event
 
@@ -66,6 +66,16 @@ def send_long(stream: Stream) -> list[PermitRequest]:
     return stream.send("agent", "read_ticket", transcript=transcript)
 
 
+def use_up_share(stream: Stream) -> None:
+    """Send slow calls, and wait only until the node has read them.
+
+    The worker takes so long for their verdicts that the share would be available again.
+    """
+    for _ in range(8):
+        send_worst(stream)
+    stream.ask("agent", "send", [1])
+
+
 def is_inline(cluster: Cluster, stream: Stream, send: Callable[[Stream], list[PermitRequest]] = send_ordinary) -> bool:
     """Return whether a call overtakes an invalid one, which the node always answers at once."""
     with stopped_workers(cluster):
@@ -83,7 +93,7 @@ def test_node_evaluates_ordinary_calls_itself_except_for_an_enforcer_with_many_s
         assert is_inline(cluster, hostile)
 
         def has_lost_its_share() -> bool:
-            hostile.verdicts([request for _ in range(10) for request in send_worst(hostile)])
+            use_up_share(hostile)
             return not is_inline(cluster, hostile)
 
         until(has_lost_its_share, "the hostile enforcement point's calls go to the worker")
@@ -92,9 +102,13 @@ def test_node_evaluates_ordinary_calls_itself_except_for_an_enforcer_with_many_s
 
 def test_node_after_slow_evaluations_of_some_enforcers_starts_none_for_another(cluster: Cluster) -> None:
     def is_refused() -> bool:
-        with stream_to(cluster, f"new-{next(_numbers)}") as hostile:
-            hostile.verdicts([request for _ in range(4) for request in send_worst(hostile)])
-        return not is_inline(cluster, honest, send_long)
+        with ExitStack() as stack:
+            # The names are new, so that the long call cannot be refused because of its own enforcement point's share.
+            other, *hostile = (stack.enter_context(stream_to(cluster, f"new-{next(_numbers)}")) for _ in range(4))
+            other.ask("agent", "send", [1])  # Connect first, because the refusal lasts only for a moment.
+            for stream in hostile:
+                use_up_share(stream)
+            return not is_inline(cluster, other, send_long)
 
     with stream_to(cluster, "honest") as honest:
         until(lambda: is_inline(cluster, honest, send_long), "the node evaluates a long call")
