@@ -19,7 +19,7 @@ from tests.support.costly_calls import POLICY as COSTLY_POLICY
 from tests.support.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, record
-from replication.policy.checks import budget
+from replication.policy.checks import budget, values
 from replication.policy.checks.conversation import Conversation
 from replication.policy.checks.origin import OriginCheck
 from replication.policy.engine import EncodedCall, PolicyError
@@ -208,6 +208,16 @@ def test_node_whose_time_is_up_reads_no_further_entry() -> None:
         call = after([*ASKED, *ran("read_ticket", "") * 10], "read_ticket")
         assert policy_of(POLICY).evaluate_inline(call, is_late=lambda: add_call.call_count == 3) is None
     assert add_call.call_count == 3
+
+
+@pytest.mark.parametrize("family", ["distinct words", "distinct links", "trusted result with many values"])
+def test_node_whose_time_is_up_stops_within_an_entry_and_keeps_no_part_of_it(family: str) -> None:
+    policy = policy_of(COSTLY_POLICY)
+    call = after(FAMILIES[family](8000).entries, "read_ticket")
+    with patch.object(values, "_digest", wraps=values._digest) as digest:
+        assert policy.evaluate_inline(call, is_late=lambda: digest.call_count >= 100) is None
+    assert 100 <= digest.call_count < 200
+    assert policy._origin._cache.size == 0
 
 
 def test_conversation_whose_index_outgrows_the_step_budget_leaves_the_node() -> None:

@@ -93,7 +93,8 @@ class Conversation:
 
         The model chose these names, so they get no origin if a trusted result, such as an error message, repeats them.
         """
-        self._trusted = TrustedValues()
+        self._reading_budget = Budget()
+        self._trusted = TrustedValues(self._reading_budget)
         self._has_message = False
         # The model reads the system prompt first, but the transcript of a resumed run can have it late or not at all.
         self._has_untrusted_text = not labeling.trusts_system
@@ -105,7 +106,6 @@ class Conversation:
         self._arguments: dict[str, frozenset[str]] = {}
         self._defaults: dict[str, dict[str, str]] = {}
         self._characters_read = Counter[EntryKind]()
-        self._earlier_calls_budget = Budget()
         self._names_size = 0
 
     @property
@@ -173,8 +173,8 @@ class Conversation:
         Raises:
             NeedsWorkerError: `inline` is used up. The state is then unusable.
         """
-        self._earlier_calls_budget.inline = inline
-        self._earlier_calls_budget.charge_inline(0)  # The steps are paid, but the time may be up.
+        self._reading_budget.inline = inline
+        self._reading_budget.charge_inline(0)  # The steps are paid, but the time may be up.
         match entry.kind:
             case EntryKind.SYSTEM:
                 self._add_message(entry, self._labeling.trusts_system)
@@ -270,7 +270,7 @@ class Conversation:
                     self._unchecked_names.add(Value(argument).digest)
                 for value in self.values_of(call.tool, argument, data):
                     self._asked_of_context.add(value.digest)
-                    if not self.has_origin(labels, argument, value, self._earlier_calls_budget):
+                    if not self.has_origin(labels, argument, value, self._reading_budget):
                         return True
         except (ValueError, TooComplexError):
             return True

@@ -151,9 +151,14 @@ def _matches_part(pattern: str, part: str) -> bool:
 
 
 class TrustedValues:
-    """The values and the text that the trusted sources of one conversation have supplied."""
+    """The values and the text that the trusted sources of one conversation have supplied.
 
-    def __init__(self) -> None:
+    Args:
+        budget: The budget whose deadline in a node interrupts `add_values` and `add_text` with `NeedsWorkerError`.
+    """
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
         # Digests are packed into buckets, which takes an eighth of the memory of a set. The interpreter's keyed hash
         # selects the bucket, so that an attacker cannot choose words that all fall into one.
         self._buckets = defaultdict[int, bytearray](bytearray)
@@ -169,7 +174,9 @@ class TrustedValues:
 
     def add_values(self, texts: Iterable[str], excluded: Container[bytes] = ()) -> None:
         """Give an origin to each of these values as a whole, unless its digest is in `excluded`."""
-        for digest in digests_of(texts):
+        for number, digest in enumerate(digests_of(texts)):
+            if number % 64 == 0:  # Reading the clock is a system call, which is too slow for every word.
+                self._budget.charge_inline(0)
             if digest not in excluded and digest not in (bucket := self._buckets[hash(digest) % _BUCKETS]):
                 bucket += digest
                 self._count += 1
