@@ -17,7 +17,7 @@ from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, Q
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
 from replication.node.core.permit_evaluator import PermitEvaluator, probe_judgment
-from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, RequestPool
+from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, REDUCED_STEPS, InlineQuota, RequestPool
 from replication.policy.engine import failed_evaluation
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
@@ -173,3 +173,30 @@ def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -
         handler.emit(logging.LogRecord(logger, logging.ERROR, "", 0, message, (), (KeyError, error, None)))
     assert "SECRET" not in stream.getvalue()
     assert all(text in stream.getvalue() for text in ("ValueError", "KeyError", "test_quotas.py"))
+
+
+@pytest.mark.parametrize(
+    ("enforcers", "cpu_ms", "share_of_time", "fraction_for_others"),
+    [
+        (1, 5, 1.0, 1.0),
+        (1, 6, 0.05, 1.0),
+        (1, 40, 0.05, 1.0),
+        (1, 60, 0.05, 1.0),
+        (3, 40, 0.1, REDUCED_STEPS),
+        (100, 40, 0.1, REDUCED_STEPS),
+    ],
+)
+def test_inline_quota_in_a_flood_bounds_the_time_and_lets_no_single_enforcer_affect_others(
+    enforcers: int, cpu_ms: int, share_of_time: float, fraction_for_others: float
+) -> None:
+    quota = InlineQuota()
+    evaluations = []
+    fractions = set()
+    for turn, now_ms in enumerate(range(0, 60_000, cpu_ms)):
+        enforcer, ended = str(turn % enforcers), (now_ms + cpu_ms) / 1000
+        evaluations.append(quota.fraction_of_steps(enforcer, now_ms / 1000) == 1)
+        if evaluations[-1]:
+            quota.charge(enforcer, ended, cpu_ms)
+        fractions.add(quota.fraction_of_steps("other", ended))
+    assert sum(evaluations) / len(evaluations) == pytest.approx(share_of_time, abs=0.005)
+    assert min(fractions) == fraction_for_others

@@ -57,6 +57,7 @@ from replication.node.verdicts import permit_quotas
 from replication.node.verdicts.permit_quotas import (
     REQUEST_OVERHEAD_BYTES,
     EnforcerQuota,
+    InlineQuota,
     ProblemCounter,
     RequestPool,
 )
@@ -102,12 +103,6 @@ MESSAGE_MS: Final = 0.1
 
 STREAM_MS: Final = 2.0
 """The CPU time that is charged for opening and closing a stream."""
-
-FREE_INLINE_SECONDS: Final = 0.005
-"""The CPU time of an inline evaluation above which it counts toward `ENFORCER_INLINE_SHARE`."""
-
-REDUCED_STEPS: Final = 0.2
-"""The fraction of its steps that each call gets while all slow evaluations together exceed that share."""
 
 BURST_MS: Final = 250
 """The CPU time that an enforcement point may use at once."""
@@ -232,7 +227,7 @@ class PermitService:
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
-        self._inline_ms = RateLimiter(1000 * permit_quotas.ENFORCER_INLINE_SHARE, BURST_MS // 4, MAX_PAUSE_SECONDS)
+        self._inline = InlineQuota()
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
         driver.on_hold = self._clear_family
 
@@ -489,18 +484,12 @@ class PermitService:
             return denial
         call = self._evaluator.policy_input(request, now_ms, transcript)
         started = time.thread_time()
-        has_time = started < stream.inline_until and not self._inline_ms.is_exhausted(stream.owner, time.monotonic())
-        if stream.prober or not has_time:  # A probe must test the worker too.
+        fraction = self._inline.fraction_of_steps(stream.owner, time.monotonic())
+        if stream.prober or not fraction or started >= stream.inline_until:  # A probe must test the worker too.
             return call
-        evaluation = self._policy.evaluate_inline(
-            call,
-            lambda: time.thread_time() > started + 2 * INLINE_SECONDS,
-            # The slow evaluations of several enforcement points could otherwise add up and delay the heartbeats.
-            REDUCED_STEPS if self._inline_ms.is_exhausted(EVERY_TARGET, time.monotonic()) else 1.0,
-        )
-        if (seconds := time.thread_time() - started) > FREE_INLINE_SECONDS:
-            for name in (stream.owner, EVERY_TARGET):
-                self._inline_ms.reserve(name, time.monotonic(), 1000 * seconds)
+        deadline = started + 2 * INLINE_SECONDS
+        evaluation = self._policy.evaluate_inline(call, lambda: time.thread_time() > deadline, fraction)
+        self._inline.charge(stream.owner, time.monotonic(), 1000 * (time.thread_time() - started))
         if evaluation is None:
             return call
         self._queue.errors.add(call, evaluation)

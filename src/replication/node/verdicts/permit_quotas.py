@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
 
 Key = TypeVar("Key", bound=Hashable)
@@ -62,8 +63,41 @@ ENFORCER_INLINE_SHARE: Final = 0.05
 Beyond that share, its requests go to the policy processes.
 """
 
+INLINE_BURST_MS: Final = 62
+"""The CPU time that one enforcement point's slow inline evaluations may take at once."""
+
+FREE_INLINE_MS: Final = 5
+"""The CPU time above which an inline evaluation counts as slow."""
+
+REDUCED_STEPS: Final = 0.2
+"""The fraction of its steps that each call gets while the node's total for slow evaluations is used up."""
+
 RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""
+
+
+class InlineQuota:
+    """The CPU time that a node spends on slow evaluations in its own process. `now` is monotonic, in seconds.
+
+    The node has a total, because the shares of many enforcement points would add up and delay its heartbeats. The total
+    is two shares. One enforcement point cannot use it up, unless a single evaluation exceeds `INLINE_BURST_MS`.
+    """
+
+    def __init__(self) -> None:
+        self._enforcers = RateLimiter(1000 * ENFORCER_INLINE_SHARE, INLINE_BURST_MS, max_delay_seconds=5)
+        self._total = RateLimiter(2 * 1000 * ENFORCER_INLINE_SHARE, 2 * INLINE_BURST_MS, max_delay_seconds=5)
+
+    def fraction_of_steps(self, enforcer: str, now: float) -> float:
+        """Return the part of the step budget that an enforcement point's next call gets. At 0, it needs a worker."""
+        if self._enforcers.is_exhausted(enforcer, now):
+            return 0.0
+        return REDUCED_STEPS if self._total.is_exhausted("", now) else 1.0
+
+    def charge(self, enforcer: str, now: float, cpu_ms: float) -> None:
+        """Count an evaluation, whether the node finished or abandoned it."""
+        if cpu_ms > FREE_INLINE_MS:
+            self._enforcers.reserve(enforcer, now, cpu_ms)
+            self._total.reserve("", now, cpu_ms)
 
 
 @dataclass(slots=True)
