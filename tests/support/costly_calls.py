@@ -117,4 +117,4 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
 """For each kind of work, a function that returns a call with about that many characters."""
 
 WORST = FAMILIES["trusted result with many values"](15_500)
-"""The slowest call that `tests/benchmarks/bench_inline.py` has found."""
+"""The call that takes the most time to finish within the step budget. A node can abandon it at its deadline."""
