@@ -108,6 +108,7 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
     "path patterns": lambda size: CostlyCall(user("a"), "read_ticket", {"paths": _words(size, "*{}*").split()}),
     "many secrets": lambda size: CostlyCall(user("a"), "send", {"body": _words(size, "ghp_{}" + "a" * 33)}),
     "long rules": lambda size: CostlyCall(user("a"), "ruled", {"a": [[]] * (size // 3)}),
+    "long rules on nested lists": lambda size: CostlyCall(user("a"), "ruled", {"a": [[[[[[[[[]]]]]]]]] * (size // 17)}),
     "links after a large index": lambda size: CostlyCall(user(_words(size, "{}.co")), history=_large_index(4)),
     "phrases after a large index": lambda size: CostlyCall([], "send", {"to": _phrases(size // 16)}, _large_index(20)),
     "earlier phrases after a large index": lambda size: CostlyCall(

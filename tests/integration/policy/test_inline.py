@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from hypothesis import event, given
+from hypothesis import event, example, given
 from hypothesis import strategies as st
 from msgspec import Raw
 from tests.support.conversations import Entries, declared, ran, transcript_of, user
@@ -19,7 +19,8 @@ from tests.support.costly_calls import POLICY as COSTLY_POLICY
 from tests.support.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, record
-from replication.policy.checks import budget, values
+from replication.policy.cel import Expression
+from replication.policy.checks import budget, conversation_cache, values
 from replication.policy.checks.conversation import Conversation
 from replication.policy.checks.origin import OriginCheck
 from replication.policy.engine import EncodedCall, PolicyError
@@ -107,6 +108,7 @@ def after(entries: Entries, tool: str = "send", **arguments: Any) -> EncodedCall
 
 
 @given(st.sampled_from([None, [], ASKED, INJECTED, INJECTED]), TURNS)
+@example(None, [([], "read_ticket", {"path": "/etc/hosts", "body": "ghp_" + "a1" * 18}, {}, n) for n in range(40)])
 def test_inline_evaluation_with_any_budget_and_history_equals_the_workers_or_is_none(
     node: FilePolicy, worker: Worker, start: Entries | None, turns: list[tuple[Entries, str, Any, Any, int]]
 ) -> None:
@@ -218,6 +220,28 @@ def test_node_whose_time_is_up_stops_within_an_entry_and_keeps_no_part_of_it(fam
         assert policy.evaluate_inline(call, is_late=lambda: digest.call_count >= 100) is None
     assert 100 <= digest.call_count < 200
     assert policy._origin._cache.size == 0
+
+
+def test_node_whose_time_is_up_applies_no_further_rule() -> None:
+    call = after(ASKED, "ruled", a=1)
+    with patch.object(Expression, "is_true", return_value=False) as is_true:
+        assert policy_of(COSTLY_POLICY).evaluate_inline(call, is_late=lambda: is_true.call_count == 3) is None
+    assert is_true.call_count == 3
+
+
+def test_abandoned_conversation_is_not_read_again_for_its_agent_until_it_is_forgotten() -> None:
+    policy = policy_of(POLICY)
+
+    def abandon(entries: Entries) -> None:
+        with patch.object(Conversation, "add", side_effect=budget.NeedsWorkerError):
+            assert policy.evaluate_inline(after(entries, "read_ticket")) is None
+
+    abandon(ASKED)
+    assert policy.evaluate_inline(after(INJECTED, "read_ticket")) is None
+    assert policy.evaluate_inline(encoded_call("read_ticket", {}, transcript_of(INJECTED), agent="other")) is not None
+    with patch.object(conversation_cache, "MAX_ABANDONED", 1):
+        abandon(user("Another conversation."))
+    assert policy.evaluate_inline(after(INJECTED, "read_ticket")) is not None
 
 
 def test_conversation_whose_index_outgrows_the_step_budget_leaves_the_node() -> None:

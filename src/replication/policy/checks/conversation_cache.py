@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, defaultdict
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
-from replication.policy.checks.budget import InlineBudget
+from replication.policy.checks.budget import InlineBudget, NeedsWorkerError
 from replication.policy.checks.conversation import Conversation, reading_steps
 from replication.policy.checks.labels import Labeling
 
@@ -28,6 +28,9 @@ INDEX_STEP_BYTES: Final = 1024
 IDLE_CALLS: Final = 100_000
 """The number of calls in other conversations after which a conversation counts as finished."""
 
+MAX_ABANDONED: Final = 1024
+"""The number of abandoned transcripts that a node remembers. Forgetting one only costs another attempt."""
+
 
 class ConversationCache:
     """A bounded cache of conversations by owner and head. It saves work, and never changes a result.
@@ -46,6 +49,7 @@ class ConversationCache:
         self._calls = 0
         self._conversations: dict[Owner, OrderedDict[str, Conversation]] = {}
         self._last_use = OrderedDict[tuple[Owner, str], int]()
+        self._abandoned = OrderedDict[tuple[Owner, str], None]()
         self._enforcer_sizes = Counter[str]()
         self._account_sizes = defaultdict[str, Counter[str]](Counter)
 
@@ -61,6 +65,7 @@ class ConversationCache:
 
         Raises:
             NeedsWorkerError: `inline` cannot pay for the new entries. They are charged before any of them is read.
+                It is also raised for every continuation of a transcript whose reading the node has abandoned.
         """
         cached = self._conversations.get(owner, ())
         unread = []
@@ -71,12 +76,21 @@ class ConversationCache:
                 conversation = Conversation(labeling, context)
                 break
             if inline is not None:
+                if (owner, prefix.head) in self._abandoned:
+                    raise NeedsWorkerError
                 inline.charge(reading_steps(prefix.last, labeling))
             unread.append(prefix.last)
         if inline is not None:
             inline.charge(conversation.size / INDEX_STEP_BYTES)
-        for entry in reversed(unread):
-            conversation.add(entry, inline)
+        try:
+            for entry in reversed(unread):
+                conversation.add(entry, inline)
+        except NeedsWorkerError:
+            # The state is lost, so each later call would repeat the same work in vain.
+            self._abandoned[owner, transcript.head] = None
+            if len(self._abandoned) > MAX_ABANDONED:
+                self._abandoned.popitem(last=False)
+            raise
         if transcript:
             self._put(owner, transcript.head, conversation)
         return conversation

@@ -58,6 +58,9 @@ def apply_rules(
         variables: The values of `CALL_VARIABLES`.
         opaque: The paths of the opaque values, each starting with the name of a variable.
         report: The report to extend.
+
+    Raises:
+        NeedsWorkerError: The node evaluates the call itself, and its time is up.
     """
     try:
         context = bind({name: variables[name] for rule in rules for name in rule.when.variables})
@@ -65,6 +68,8 @@ def apply_rules(
         report.invalid.append("the call has a value that rules cannot read")
         return
     for rule in rules:
+        if report.inline is not None:
+            report.inline.charge(0)  # Rules take no steps, but their time grows with the arguments.
         # A comparison with a digest would be false without being an error.
         if any(map(rule.when.may_read, opaque)):
             report.invalid.append(f"the rule at {rule.location} reads a value that is opaque or too large")
