@@ -233,8 +233,8 @@ def test_abandoned_conversation_is_not_read_again_for_its_agent_until_it_is_forg
     policy = policy_of(POLICY)
 
     def abandon(entries: Entries) -> None:
-        with patch.object(Conversation, "add", side_effect=budget.NeedsWorkerError):
-            assert policy.evaluate_inline(after(entries, "read_ticket")) is None
+        with patch.object(Conversation, "add", side_effect=budget.NeedsWorkerError) as add:
+            assert policy.evaluate_inline(after(entries, "read_ticket"), is_late=lambda: add.called) is None
 
     abandon(ASKED)
     assert policy.evaluate_inline(after(INJECTED, "read_ticket")) is None
@@ -242,6 +242,13 @@ def test_abandoned_conversation_is_not_read_again_for_its_agent_until_it_is_forg
     with patch.object(conversation_cache, "MAX_ABANDONED", 1):
         abandon(user("Another conversation."))
     assert policy.evaluate_inline(after(INJECTED, "read_ticket")) is not None
+
+
+def test_conversation_that_exhausted_reduced_steps_returns_to_the_node() -> None:
+    policy = policy_of(POLICY)
+    call = after([*INJECTED, *ran("look_up", "ok", "2", ids=[17] * 170)], "read_ticket")
+    assert policy.evaluate_inline(call, fraction=0.2) is None
+    assert policy.evaluate_inline(call) is not None
 
 
 def test_conversation_whose_index_outgrows_the_step_budget_leaves_the_node() -> None:

@@ -41,13 +41,13 @@ class InlineBudget:
     """
 
     def __init__(self, is_late: Callable[[], bool], fraction: float) -> None:
-        self._is_late = is_late
+        self.is_late = is_late
         self._steps = fraction * INLINE_STEPS
 
     def charge(self, steps: float) -> None:
         """Count `steps`, and raise `NeedsWorkerError` if the budget is used up."""
         self._steps -= steps
-        if self._steps < 0 or self._is_late():
+        if self._steps < 0 or self.is_late():
             raise NeedsWorkerError
 
 

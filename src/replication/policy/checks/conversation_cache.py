@@ -36,7 +36,7 @@ class ConversationCache:
     """A bounded cache of conversations by owner and head. It saves work, and never changes a result.
 
     If the cache is full, finished conversations are dropped first. Then the largest account of the largest enforcement
-    point loses its least recently used conversation. Owners share nothing.
+    point loses its least recently used conversation. Owners share no conversation.
 
     Attributes:
         max_bytes: The limit on `size`.
@@ -65,7 +65,7 @@ class ConversationCache:
 
         Raises:
             NeedsWorkerError: `inline` cannot pay for the new entries. They are charged before any of them is read.
-                It is also raised for every continuation of a transcript whose reading the node has abandoned.
+                It is also raised for every continuation of a transcript that the node could not read in time.
         """
         cached = self._conversations.get(owner, ())
         unread = []
@@ -86,8 +86,10 @@ class ConversationCache:
             for entry in reversed(unread):
                 conversation.add(entry, inline)
         except NeedsWorkerError:
-            # The state is lost, so each later call would repeat the same work in vain.
-            self._abandoned[owner, transcript.head] = None
+            # The state is lost, so each later call would repeat the same work in vain. A lack of steps is not
+            # remembered, because the load of other enforcement points can cause it.
+            if inline is not None and inline.is_late():
+                self._abandoned[owner, transcript.head] = None
             if len(self._abandoned) > MAX_ABANDONED:
                 self._abandoned.popitem(last=False)
             raise
