@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from replication.cli.common.main import ExitCode
-from replication.cli.common.signals import StoppableRunner
+from replication.cli.common.signals import StoppableRunner, interruptible
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -47,3 +47,15 @@ def test_sigint_during_import_exits_without_traceback(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "replication.cli", "status"]
     ended = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, check=False)
     assert (ended.returncode, ended.stderr) == (ExitCode.INTERRUPTED, b"")
+
+
+@pytest.mark.parametrize("replacement", [None, ValueError])
+def test_interruptible_block_whose_library_hides_the_signal_still_raises(replacement: type[Exception] | None) -> None:
+    def library() -> None:
+        with suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGTERM)
+        if replacement:
+            raise replacement
+
+    with pytest.raises(KeyboardInterrupt), interruptible():
+        library()

@@ -36,9 +36,24 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., object] |
             signal.signal(number, restored)
 
 
-def interruptible() -> AbstractContextManager[None]:
-    """Raise `KeyboardInterrupt` on every stop signal, so that blocking code can remove the files that it has begun."""
-    return handling(_stop_signals(), signal.default_int_handler)
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """Raise `KeyboardInterrupt` on every stop signal, so that blocking code can remove the files that it has begun.
+
+    Native libraries can discard the exception, or replace it with their own. The end of the block raises it again.
+    """
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        received.append(number)
+        raise KeyboardInterrupt
+
+    try:
+        with handling(_stop_signals(), interrupt):
+            yield
+    finally:
+        if received:
+            raise KeyboardInterrupt
 
 
 def exiting_on_sigterm() -> AbstractContextManager[None]:

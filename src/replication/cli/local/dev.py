@@ -108,14 +108,15 @@ def dev(
     sidecar = sidecar_address(directory)
     parse_listeners(listen, [], None)
     with interruptible(), claim(directory):
-        is_new = not (directory / "genesis.json").exists()
-        prepare_cluster(directory, policy, approvers, rules, name=CLUSTER_NAME)
-        first = NodeDirectory(list_node_dirs(directory)[0])
-        if is_new:  # All voters receive the same calls, so one recording is enough.
-            configure(first.path, permits=replace(read_config(first.config).permits, record=True))
-            for node_dir in list_node_dirs(directory):
-                configure(node_dir, delete_old_archives=True)
-        watch = PolicyWatch(first.path)
+        with interruptible():  # A signal that a library has discarded must take effect before any node starts.
+            is_new = not (directory / "genesis.json").exists()
+            prepare_cluster(directory, policy, approvers, rules, name=CLUSTER_NAME)
+            first = NodeDirectory(list_node_dirs(directory)[0])
+            if is_new:  # All voters receive the same calls, so one recording is enough.
+                configure(first.path, permits=replace(read_config(first.config).permits, record=True))
+                for node_dir in list_node_dirs(directory):
+                    configure(node_dir, delete_old_archives=True)
+            watch = PolicyWatch(first.path)
         started_ms = host_time_ms()
         options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
