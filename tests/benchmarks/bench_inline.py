@@ -8,14 +8,13 @@ Usage: python -m tests.benchmarks.bench_inline
 
 from __future__ import annotations
 
-import time
-
 from tests.support.conversations import transcript_of
 from tests.support.costly_calls import FAMILIES, POLICY, CostlyCall
 from tests.support.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
-from replication.node.rpc.permit_service import INLINE_SECONDS
+from replication.node.rpc.permit_service import INLINE_MS
+from replication.node.verdicts.permit_quotas import Stopwatch
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
@@ -30,9 +29,9 @@ def cpu_ms(call: CostlyCall) -> float:
         transcript = record(transcript, entries)
         policy.evaluate_inline(encoded_call("read_ticket", {"path": "/a"}, transcript))
     encoded = encoded_call(call.tool, call.arguments or {}, record(transcript, call.entries))
-    started = time.thread_time()
-    policy.evaluate_inline(encoded, lambda: time.thread_time() > started + 2 * INLINE_SECONDS)
-    return 1000 * (time.thread_time() - started)
+    stopwatch = Stopwatch()
+    policy.evaluate_inline(encoded, lambda: stopwatch.delay_ms() > 2 * INLINE_MS)
+    return stopwatch.cpu_ms()
 
 
 def main() -> None:

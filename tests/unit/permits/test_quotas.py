@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import logging
+from itertools import chain, repeat
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -17,7 +19,13 @@ from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, Q
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
 from replication.node.core.permit_evaluator import PermitEvaluator, probe_judgment
-from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, REDUCED_STEPS, InlineQuota, RequestPool
+from replication.node.verdicts.permit_quotas import (
+    MAX_ENFORCER_BYTES,
+    REDUCED_STEPS,
+    InlineQuota,
+    RequestPool,
+    Stopwatch,
+)
 from replication.policy.engine import failed_evaluation
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
@@ -176,7 +184,7 @@ def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -
 
 
 @pytest.mark.parametrize(
-    ("enforcers", "cpu_ms", "share_of_time", "fraction_for_others"),
+    ("enforcers", "delay_ms", "share_of_time", "fraction_for_others"),
     [
         (1, 5, 1.0, 1.0),
         (1, 6, 0.05, 1.0),
@@ -187,16 +195,27 @@ def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -
     ],
 )
 def test_inline_quota_in_a_flood_bounds_the_time_and_lets_no_single_enforcer_affect_others(
-    enforcers: int, cpu_ms: int, share_of_time: float, fraction_for_others: float
+    enforcers: int, delay_ms: int, share_of_time: float, fraction_for_others: float
 ) -> None:
     quota = InlineQuota()
     evaluations = []
     fractions = set()
-    for turn, now_ms in enumerate(range(0, 60_000, cpu_ms)):
-        enforcer, ended = str(turn % enforcers), (now_ms + cpu_ms) / 1000
+    for turn, now_ms in enumerate(range(0, 60_000, delay_ms)):
+        enforcer, ended = str(turn % enforcers), (now_ms + delay_ms) / 1000
         evaluations.append(quota.fraction_of_steps(enforcer, now_ms / 1000) == 1)
         if evaluations[-1]:
-            quota.charge(enforcer, ended, cpu_ms)
+            quota.charge(enforcer, ended, delay_ms)
         fractions.add(quota.fraction_of_steps("other", ended))
     assert sum(evaluations) / len(evaluations) == pytest.approx(share_of_time, abs=0.005)
     assert min(fractions) == fraction_for_others
+
+
+@pytest.mark.parametrize(("cpu_ms", "elapsed_ms", "delay_ms"), [(1, 1, 0), (4, 300, 0), (6, 6, 6), (6, 300, 300)])
+def test_stopwatch_on_a_busy_host_counts_the_elapsed_time_of_slow_work_only(
+    cpu_ms: int, elapsed_ms: int, delay_ms: int
+) -> None:
+    with patch("replication.node.verdicts.permit_quotas.time") as clocks:
+        clocks.thread_time.side_effect = chain([7], repeat(7 + cpu_ms / 1000))
+        clocks.monotonic.side_effect = chain([90], repeat(90 + elapsed_ms / 1000))
+        stopwatch = Stopwatch()
+        assert (stopwatch.cpu_ms(), stopwatch.delay_ms()) == pytest.approx((cpu_ms, delay_ms))

@@ -60,6 +60,7 @@ from replication.node.verdicts.permit_quotas import (
     InlineQuota,
     ProblemCounter,
     RequestPool,
+    Stopwatch,
 )
 from replication.node.verdicts.recorder import MAX_RECORDING_BYTES, Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
@@ -92,8 +93,8 @@ from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
-INLINE_SECONDS: Final = 0.02
-"""The CPU time for one message after which its remaining requests are sent to the policy process.
+INLINE_MS: Final = 20
+"""The `Stopwatch.delay_ms` of one message after which its remaining requests are sent to the policy process.
 
 The node abandons a single evaluation after twice that time.
 """
@@ -144,7 +145,7 @@ class _Stream:
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
         skew_ms: How far the node's clock is ahead, according to the latest message.
-        inline_until: The thread's CPU time until which the node may evaluate the requests of the latest message itself.
+        message_time: The time since the node began to process the latest message.
     """
 
     owner: str
@@ -157,7 +158,7 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     skew_ms: int = 0
-    inline_until: float = 0.0
+    message_time: Stopwatch = field(default_factory=Stopwatch)
     unanswered_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -404,12 +405,11 @@ class PermitService:
         # The streams of many replicas can all have passed the first check, and then receive their messages together.
         async with stream.quota.turn:
             await self._wait_for_quotas(stream)
-            started = time.thread_time()
-            stream.inline_until = started + INLINE_SECONDS
+            stream.message_time = Stopwatch()
             try:
                 self._submit(stream, message)
             finally:
-                self._charge(stream, 1000 * (time.thread_time() - started) + MESSAGE_MS)
+                self._charge(stream, stream.message_time.cpu_ms() + MESSAGE_MS)
         return True
 
     async def _wait_for_quotas(self, stream: _Stream) -> None:
@@ -483,13 +483,13 @@ class PermitService:
         if transcript is not None and (denial := self._evaluator.remembered(request, now_ms, transcript)):
             return denial
         call = self._evaluator.policy_input(request, now_ms, transcript)
-        started = time.thread_time()
         fraction = self._inline.fraction_of_steps(stream.owner, time.monotonic())
-        if stream.prober or not fraction or started >= stream.inline_until:  # A probe must test the worker too.
+        # A probe must test the worker too.
+        if stream.prober or not fraction or stream.message_time.delay_ms() > INLINE_MS:
             return call
-        deadline = started + 2 * INLINE_SECONDS
-        evaluation = self._policy.evaluate_inline(call, lambda: time.thread_time() > deadline, fraction)
-        self._inline.charge(stream.owner, time.monotonic(), 1000 * (time.thread_time() - started))
+        stopwatch = Stopwatch()
+        evaluation = self._policy.evaluate_inline(call, lambda: stopwatch.delay_ms() > 2 * INLINE_MS, fraction)
+        self._inline.charge(stream.owner, time.monotonic(), stopwatch.delay_ms())
         if evaluation is None:
             return call
         self._queue.errors.add(call, evaluation)
@@ -591,7 +591,7 @@ class PermitService:
         This method must not yield to the event loop, so that no COMMIT is signed between the check for holds and the
         signature.
         """
-        started = time.thread_time()
+        stopwatch = Stopwatch()
         now_ms = self._begin_turn()
         # The epoch is the committed one, because a clock repair for which this voter signed COMMIT may still fail.
         position = self._states[0].epoch.number, self._states[-1].height
@@ -620,7 +620,7 @@ class PermitService:
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
         signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts)))
-        self._charge(stream, 1000 * (time.thread_time() - started))
+        self._charge(stream, stopwatch.cpu_ms())
         return signed
 
     def _with_state(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Evaluation | Judgment:

@@ -64,7 +64,7 @@ Beyond that share, its requests go to the policy processes.
 """
 
 INLINE_BURST_MS: Final = 62
-"""The CPU time that one enforcement point's slow inline evaluations may take at once."""
+"""The elapsed time that one enforcement point's slow inline evaluations may take at once."""
 
 FREE_INLINE_MS: Final = 5
 """The CPU time above which an inline evaluation counts as slow."""
@@ -76,8 +76,28 @@ RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""
 
 
+class Stopwatch:
+    """The time that the node's thread has spent on some work, which starts with the creation of this object."""
+
+    def __init__(self) -> None:
+        self._started = time.monotonic()
+        self._cpu_started = time.thread_time()
+
+    def cpu_ms(self) -> float:
+        """Return the CPU time of the work."""
+        return 1000 * (time.thread_time() - self._cpu_started)
+
+    def delay_ms(self) -> float:
+        """Return the elapsed time if the work is slow, and otherwise 0.
+
+        Heartbeats wait for the elapsed time, which on a busy host is many times the CPU time. But only CPU time makes
+        work slow, so that an ordinary call does not pay for the preemption of the node.
+        """
+        return 1000 * (time.monotonic() - self._started) if self.cpu_ms() > FREE_INLINE_MS else 0.0
+
+
 class InlineQuota:
-    """The CPU time that a node spends on slow evaluations in its own process. `now` is monotonic, in seconds.
+    """The elapsed time that a node spends on slow evaluations in its own process. `now` is monotonic, in seconds.
 
     The node has a total, because the shares of many enforcement points would add up and delay its heartbeats. The total
     is two shares. One enforcement point cannot use it up, unless a single evaluation exceeds `INLINE_BURST_MS`.
@@ -93,11 +113,11 @@ class InlineQuota:
             return 0.0
         return REDUCED_STEPS if self._total.is_exhausted("", now) else 1.0
 
-    def charge(self, enforcer: str, now: float, cpu_ms: float) -> None:
-        """Count an evaluation, whether the node finished or abandoned it."""
-        if cpu_ms > FREE_INLINE_MS:
-            self._enforcers.reserve(enforcer, now, cpu_ms)
-            self._total.reserve("", now, cpu_ms)
+    def charge(self, enforcer: str, now: float, delay_ms: float) -> None:
+        """Count the `Stopwatch.delay_ms` of an evaluation, whether the node finished or abandoned it."""
+        if delay_ms:
+            self._enforcers.reserve(enforcer, now, delay_ms)
+            self._total.reserve("", now, delay_ms)
 
 
 @dataclass(slots=True)
