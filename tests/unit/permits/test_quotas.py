@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import logging
-from itertools import chain, repeat
 from typing import Any
 from unittest.mock import patch
 
@@ -46,6 +45,13 @@ def evaluator(monkeypatch: pytest.MonkeyPatch) -> PermitEvaluator:
 def judge(evaluator: PermitEvaluator, agent: str, amount: int, result: Evaluation = ALLOWED, **more: Any) -> str:
     now_ms = more.pop("now_ms", NOW)
     return evaluator.verdict(request_for(CLUSTER, now_ms, amount, agent=agent, **more), result, now_ms).value
+
+
+def delay_of(cpu_ms: int, elapsed_ms: int) -> float:
+    with patch("replication.node.verdicts.permit_quotas.time") as clocks:
+        clocks.thread_time.side_effect = [0, cpu_ms / 1000]
+        clocks.monotonic.side_effect = [90, 90 + elapsed_ms / 1000]
+        return round(Stopwatch().delay_ms(), 6)
 
 
 def remembered(evaluator: PermitEvaluator) -> int:
@@ -184,7 +190,7 @@ def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -
 
 
 @pytest.mark.parametrize(
-    ("enforcers", "delay_ms", "share_of_time", "fraction_for_others"),
+    ("enforcers", "cpu_ms", "share_of_time", "fraction_for_others"),
     [
         (1, 5, 1.0, 1.0),
         (1, 6, 0.05, 1.0),
@@ -195,13 +201,14 @@ def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -
     ],
 )
 def test_inline_quota_in_a_flood_bounds_the_time_and_lets_no_single_enforcer_affect_others(
-    enforcers: int, delay_ms: int, share_of_time: float, fraction_for_others: float
+    enforcers: int, cpu_ms: int, share_of_time: float, fraction_for_others: float
 ) -> None:
     quota = InlineQuota()
+    delay_ms = delay_of(cpu_ms, elapsed_ms=cpu_ms)
     evaluations = []
     fractions = set()
-    for turn, now_ms in enumerate(range(0, 60_000, delay_ms)):
-        enforcer, ended = str(turn % enforcers), (now_ms + delay_ms) / 1000
+    for turn, now_ms in enumerate(range(0, 60_000, cpu_ms)):
+        enforcer, ended = str(turn % enforcers), (now_ms + cpu_ms) / 1000
         evaluations.append(quota.fraction_of_steps(enforcer, now_ms / 1000) == 1)
         if evaluations[-1]:
             quota.charge(enforcer, ended, delay_ms)
@@ -210,12 +217,6 @@ def test_inline_quota_in_a_flood_bounds_the_time_and_lets_no_single_enforcer_aff
     assert min(fractions) == fraction_for_others
 
 
-@pytest.mark.parametrize(("cpu_ms", "elapsed_ms", "delay_ms"), [(1, 1, 0), (4, 300, 0), (6, 6, 6), (6, 300, 300)])
-def test_stopwatch_on_a_busy_host_counts_the_elapsed_time_of_slow_work_only(
-    cpu_ms: int, elapsed_ms: int, delay_ms: int
-) -> None:
-    with patch("replication.node.verdicts.permit_quotas.time") as clocks:
-        clocks.thread_time.side_effect = chain([7], repeat(7 + cpu_ms / 1000))
-        clocks.monotonic.side_effect = chain([90], repeat(90 + elapsed_ms / 1000))
-        stopwatch = Stopwatch()
-        assert (stopwatch.cpu_ms(), stopwatch.delay_ms()) == pytest.approx((cpu_ms, delay_ms))
+@pytest.mark.parametrize(("cpu_ms", "delay_ms"), [(5, 0), (6, 300)])
+def test_stopwatch_on_a_busy_host_counts_the_elapsed_time_of_slow_work_only(cpu_ms: int, delay_ms: int) -> None:
+    assert delay_of(cpu_ms, elapsed_ms=300) == delay_ms

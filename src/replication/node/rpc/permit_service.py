@@ -94,9 +94,9 @@ from replication.storage.volume import Volume
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_MS: Final = 20
-"""The `Stopwatch.delay_ms` of one message after which its remaining requests are sent to the policy process.
+"""The CPU time for one message after which its remaining requests are sent to the policy process.
 
-The node abandons a single evaluation after twice that time.
+The node abandons a single evaluation once its `Stopwatch.delay_ms` is twice as long.
 """
 
 MESSAGE_MS: Final = 0.1
@@ -145,7 +145,7 @@ class _Stream:
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
         skew_ms: How far the node's clock is ahead, according to the latest message.
-        message_time: The time since the node began to process the latest message.
+        message_stopwatch: The stopwatch that started with the latest message.
     """
 
     owner: str
@@ -158,7 +158,7 @@ class _Stream:
     is_uploading: bool = False
     must_respond: bool = False
     skew_ms: int = 0
-    message_time: Stopwatch = field(default_factory=Stopwatch)
+    message_stopwatch: Stopwatch = field(default_factory=Stopwatch)
     unanswered_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -404,12 +404,13 @@ class PermitService:
             raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
         # The streams of many replicas can all have passed the first check, and then receive their messages together.
         async with stream.quota.turn:
+            await asyncio.sleep(0)  # Otherwise all of those messages would run before the next heartbeat.
             await self._wait_for_quotas(stream)
-            stream.message_time = Stopwatch()
+            stream.message_stopwatch = Stopwatch()
             try:
                 self._submit(stream, message)
             finally:
-                self._charge(stream, stream.message_time.cpu_ms() + MESSAGE_MS)
+                self._charge(stream, stream.message_stopwatch.cpu_ms() + MESSAGE_MS)
         return True
 
     async def _wait_for_quotas(self, stream: _Stream) -> None:
@@ -485,7 +486,7 @@ class PermitService:
         call = self._evaluator.policy_input(request, now_ms, transcript)
         fraction = self._inline.fraction_of_steps(stream.owner, time.monotonic())
         # A probe must test the worker too.
-        if stream.prober or not fraction or stream.message_time.delay_ms() > INLINE_MS:
+        if stream.prober or not fraction or stream.message_stopwatch.cpu_ms() > INLINE_MS:
             return call
         stopwatch = Stopwatch()
         evaluation = self._policy.evaluate_inline(call, lambda: stopwatch.delay_ms() > 2 * INLINE_MS, fraction)

@@ -77,7 +77,7 @@ RECENT_SECONDS: Final = 300
 
 
 class Stopwatch:
-    """The time that the node's thread has spent on some work, which starts with the creation of this object."""
+    """Measures the CPU time and the elapsed time of the work that one thread does after creating the stopwatch."""
 
     def __init__(self) -> None:
         self._started = time.monotonic()
@@ -88,7 +88,7 @@ class Stopwatch:
         return 1000 * (time.thread_time() - self._cpu_started)
 
     def delay_ms(self) -> float:
-        """Return the elapsed time if the work is slow, and otherwise 0.
+        """Return the elapsed time if the work is slow according to `FREE_INLINE_MS`, and otherwise 0.
 
         Heartbeats wait for the elapsed time, which on a busy host is many times the CPU time. But only CPU time makes
         work slow, so that an ordinary call does not pay for the preemption of the node.

@@ -87,7 +87,7 @@ class ConversationCache:
                 conversation.add(entry, inline)
         except NeedsWorkerError:
             # The state is lost, so each later call would repeat the same work in vain. A lack of steps is not
-            # remembered, because the load of other enforcement points can cause it.
+            # remembered, because the node reduces the steps only for a moment.
             if inline is not None and inline.is_late():
                 self._abandoned[owner, transcript.head] = None
             if len(self._abandoned) > MAX_ABANDONED:
