@@ -74,6 +74,7 @@ class Evaluation:
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
         passages: The quoted sources of the values without a trusted origin, if the answer is `review`.
         omitted_passages: The number of such sources that are not quoted.
+        accepts_confirmation: Whether the file has `confirm = true`, and the tool has labels and names no approvers.
     """
 
     answer: Answer
@@ -90,3 +91,13 @@ class Evaluation:
     grants: tuple[int, ...] = ()
     passages: tuple[Passage, ...] = ()
     omitted_passages: int = 0
+    accepts_confirmation: bool = False
+
+    @property
+    def is_confirmable(self) -> bool:
+        """Whether the call needs a review that the application's user may answer in place of approvers."""
+        return (
+            self.accepts_confirmation
+            and self.answer is Answer.REVIEW
+            and all(finding.is_confirmable for finding in self.findings)
+        )

@@ -27,3 +27,5 @@ class Finding:
     """Whether a denial counts toward an automatic quarantine. It is ignored in the findings of a custom check."""
     grantable: Grantable = ""
     """The type of `value` if a grant can remove the finding. It is ignored in the findings of a custom check."""
+    is_confirmable: bool = False
+    """Whether the application's user can answer the finding. It is ignored in the findings of a custom check."""

@@ -79,9 +79,9 @@ class Judge:
         self._settings = settings
         self._agent = _create_agent(settings)
 
-    def can_change(self, labels: Labels, findings: tuple[Finding, ...]) -> bool:
-        """Return whether the model's answer could change the verdict. Grants may yet remove some findings."""
-        could_be_allowed = all(finding.grantable for finding in findings)
+    def can_change(self, labels: Labels, findings: tuple[Finding, ...], accepts_confirmation: bool = False) -> bool:
+        """Return whether the model's answer could change the verdict. Grants or a confirmation may remove findings."""
+        could_be_allowed = all(item.grantable or (accepts_confirmation and item.is_confirmable) for item in findings)
         return (could_be_allowed and not labels.reads) or (bool(findings) and self._may_clear(findings))
 
     async def review(

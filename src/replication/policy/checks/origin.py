@@ -39,7 +39,9 @@ UNLABELED: Final = Finding(
 CHANGED: Final = Finding(
     ORIGIN, "the tool has lost its labels, because its declaration changed or is missing; `acp policy draft` pins it"
 )
-NO_CONTROL_VALUE: Final = Finding(ORIGIN, "the call acts after untrusted text, and has no control value to check")
+NO_CONTROL_VALUE: Final = Finding(
+    ORIGIN, "the call acts after untrusted text, and has no control value to check", is_confirmable=True
+)
 
 _EXPLANATIONS: Final = {
     Distrust.UNTRUSTED: "",
@@ -215,7 +217,9 @@ def _finding(item: _Checked, conversation: Conversation, search: Search | None) 
         reason += _EXPLANATIONS[conversation.distrust[source.position]]
     if search and not search.is_complete:
         reason += "; the search for its source stopped early, because the text is too long or too repetitive"
-    return Finding(ORIGIN, reason, value=value.text, argument=argument, source=source.name if source else "")
+    return Finding(
+        ORIGIN, reason, value=value.text, argument=argument, source=source.name if source else "", is_confirmable=True
+    )
 
 
 def _as_grantable(finding: Finding, value: Value) -> Finding:

@@ -266,6 +266,12 @@ class PolicyFile:
     """Whether the system prompt is "trusted", or "untrusted" because it includes retrieved text."""
     unlabeled: Literal["review", "deny"] = "review"
     """The verdict on a call of an unlabeled tool after untrusted text: "review" or "deny"."""
+    confirm: bool = False
+    """Whether the application's user may answer for a missing origin or `review = "untrusted"`, in place of approvers.
+
+    It requires `user = "trusted"`. Any program that can request the agent's permits can also confirm them, so do not
+    set it for an agent that runs code.
+    """
     protected_paths: tuple[str, ...] = ()
     """The absolute paths on the agent's host that no call may name, in addition to the cluster's own files."""
     hosts: tuple[str, ...] = ()
@@ -290,6 +296,8 @@ class PolicyFile:
         for agent in self.agents or ():
             if "*" in agent or not is_agent(agent):
                 reject_setting("agents", agent, "it must be an agent's exact name; omit the key to cover all agents")
+        if self.confirm and not self.trusts_user:
+            reject_setting("confirm", self.confirm, 'it requires user = "trusted"; state that, or remove confirm')
         _require_names("context", self.context)
         for entry in self.hosts:
             require_host_entry(entry)

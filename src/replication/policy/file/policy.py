@@ -142,6 +142,7 @@ class _Restrictions:
     sql: frozenset[str]
     is_linear: bool
     needs_worker: bool
+    has_approvers: bool
 
 
 class _CachedLabeling:
@@ -181,6 +182,9 @@ class _AgentPolicy:
         if labels != stated_labels:  # The tool's declaration has changed.
             arguments = self._check_arguments(call, labels, report.inline)
         report.invalid += self._missing_input(call, labels)
+        report.accepts_confirmation = (
+            self._file.confirm and labels.is_labeled and not self.restrictions_of(call.tool).has_approvers
+        )
         self._apply_rules(call, origins, report)
         if "secrets" not in labels.skip:
             budget = Budget(inline=report.inline)
@@ -192,7 +196,11 @@ class _AgentPolicy:
             if name not in labels.skip and report.answer not in (Answer.DENY, Answer.INVALID):
                 report.run(name, partial(_custom_findings, name, function, call))
         is_open = "judge" not in labels.skip and report.answer in (Answer.ALLOW, Answer.REVIEW)
-        if self._judge is not None and is_open and self._judge.can_change(labels, tuple(report.findings)):
+        if (
+            self._judge is not None
+            and is_open
+            and self._judge.can_change(labels, tuple(report.findings), report.accepts_confirmation)
+        ):
             return _ask_judge(self._judge, call, report)
         return report.evaluation()
 
@@ -265,7 +273,8 @@ class _AgentPolicy:
         is_linear = all(rule.when.is_linear for rule in rules)
         is_cheap = is_linear and sum(len(rule.when.source) for rule in rules) <= INLINE_RULE_CHARACTERS
         needs_parser = bool(shell or sql) or takes_code(tool)
-        return _Restrictions(rules, shell, sql, is_linear, needs_worker=needs_parser or not is_cheap)
+        has_approvers = any(table.approvers for table in tables.values())
+        return _Restrictions(rules, shell, sql, is_linear, needs_parser or not is_cheap, has_approvers)
 
 
 def _is_short_name(name: str) -> bool:

@@ -32,6 +32,7 @@ class Report:
         sources: The untrusted entries of the transcript.
         searches: The values without a trusted origin, each with its sources.
         inline: The budget of all checks together if the node evaluates the call itself, or None.
+        accepts_confirmation: See `Evaluation`.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -43,6 +44,7 @@ class Report:
     sources: tuple[Source, ...] = ()
     searches: tuple[Search, ...] = ()
     inline: InlineBudget | None = None
+    accepts_confirmation: bool = False
 
     def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
         """Add the findings of a check, including those that it yields before it fails."""
@@ -99,6 +101,7 @@ class Report:
             tuple(self.diagnostics),
             passages=passages,
             omitted_passages=omitted,
+            accepts_confirmation=self.accepts_confirmation,
         )
 
 

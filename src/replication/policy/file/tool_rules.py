@@ -45,7 +45,8 @@ def compile_rules(file: LoadedFile) -> Iterator[Rule]:
                     raise file.error(keys, f"{key} = {condition!r:.80} is not a valid condition: {error}") from error
                 location = file.location(keys) + (f" (item {index + 1})" if len(rules) > 1 else "")
                 reason = rule.reason or _PLAIN_REASONS.get(condition, condition)
-                yield Rule(name, location, when, Finding(RULE, reason, deny=key == "deny"))
+                is_confirmable = (key, condition) == ("review", "untrusted")
+                yield Rule(name, location, when, Finding(RULE, reason, key == "deny", is_confirmable=is_confirmable))
 
 
 def apply_rules(
