@@ -97,7 +97,7 @@ class Conversation:
         self._trusted = TrustedValues(self._reading_budget)
         self._has_message = False
         # The model reads the system prompt first, but the transcript of a resumed run can have it late or not at all.
-        self._has_untrusted_text = not labeling.trusts_system
+        self._has_untrusted_text = not labeling.trusts_system or not labeling.has_complete_history
         self._has_stored = False
         self._calls: dict[tuple[str, str], _Call] = {}
         self._declarations: dict[str, str] = {}

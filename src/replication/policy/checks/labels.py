@@ -51,6 +51,10 @@ class Labeling(Protocol):
     def trusts_system(self) -> bool:
         """Whether the system prompt is a trusted origin. Otherwise it is untrusted text."""
 
+    @property
+    def has_complete_history(self) -> bool:
+        """Whether a transcript has the whole conversation. Otherwise the missing part counts as untrusted text."""
+
     def labels_of(self, tool: str) -> Labels:
         """Return the labels of a tool whose declaration has not changed."""
 

@@ -264,6 +264,11 @@ class PolicyFile:
     """Whether the user's messages are "trusted", or "untrusted" because strangers write them."""
     system: Literal["trusted", "untrusted"] = "trusted"
     """Whether the system prompt is "trusted", or "untrusted" because it includes retrieved text."""
+    history: Literal["partial", "complete"] = "complete"
+    """Whether every request carries the whole conversation, with all results: "complete", or else "partial".
+
+    With "partial", every call counts as following untrusted text.
+    """
     unlabeled: Literal["review", "deny"] = "review"
     """The verdict on a call of an unlabeled tool after untrusted text: "review" or "deny"."""
     confirm: bool = False
@@ -319,6 +324,11 @@ class PolicyFile:
     def trusts_system(self) -> bool:
         """Whether the system prompt is a trusted origin."""
         return self.system == "trusted"
+
+    @property
+    def has_complete_history(self) -> bool:
+        """Whether a transcript has all the text that can have influenced the model."""
+        return self.history == "complete"
 
     @property
     def quarantine_threshold(self) -> int:

@@ -151,6 +151,7 @@ class _CachedLabeling:
     def __init__(self, file: Labeling) -> None:
         self.trusts_user = file.trusts_user
         self.trusts_system = file.trusts_system
+        self.has_complete_history = file.has_complete_history
         self._file = file
         self._cached = lru_cache(MAX_CACHED_TOOLS)(file.labels_of)
 
