@@ -15,12 +15,21 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from agent_consensus.formats import tags
+from agent_consensus.formats.arguments import argument_rows, simplify_arguments
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import descendant
+from agent_consensus.formats.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote
 from replication.cli.common.output import CONTINUATION, Verbatim, pairs
 from replication.ui.notify.messages import defang
-from replication.ui.text.calls import Call, call_lines, call_parts, preview_call, render_agent, render_call
-from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote
+from replication.ui.text.calls import (
+    Call,
+    call_lines,
+    call_parts,
+    preview_call,
+    render_agent,
+    render_call,
+    render_value,
+)
 
 DIGEST = "ab" * 32
 HOSTILE = (
@@ -109,6 +118,7 @@ class Parser:
 
 
 def assert_parses_back(text: str, tool: str, arguments: dict[str, Any]) -> None:
+    arguments = simplify_arguments(arguments)
     parser = Parser(text.replace(LEFT_TO_RIGHT_MARK, ""))
     name = parser.name()
     assert parser.take(r"\(")
@@ -132,6 +142,32 @@ def test_call_for_chat_has_no_markup_and_parses_back(tool: str, arguments: dict[
     text = defang(render_call(tool, arguments, chat=True))
     assert not re.search(r"[*~`|&]|(?<!\[)[@<]|\\[\"\\]|__", text)
     assert_parses_back(re.sub(r"\[([@<(:.。])\]", r"\1", text), tool, arguments)
+
+
+@given(VALUES)
+def test_rendered_value_parses_back_with_its_classes(value: Any) -> None:
+    assert Parser(render_value(value).replace(LEFT_TO_RIGHT_MARK, "")).value() == value
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ({"$class": "C", "$unset": ["cc"], "cc": None, "status": "solved"}, {"x.status": '"solved"'}),
+        ({"$class": "C", "$unset": ["cc"], "cc": ["eve"], "owner": None}, {"x.cc": '["eve"]', "x.owner": "null"}),
+        ({"$unset": ["cc"], "cc": None}, {"x": '{$unset=["cc"], cc=null}'}),
+        ({"$$class": "C", "a": 1}, {"x": '{"$class"="C", a=1}'}),
+        ({"$class": "C", "$int": "5"}, {"x": 'C{$int="5"}'}),
+        ({"$class": "DeleteAll"}, {"x": "DeleteAll{}"}),
+        ([{"$class": "Role", "$value": "admin", "name": "ADMIN"}], {"x": '["admin"]'}),
+        ({"$class": "Role", "$value": 2, "name": "ADMIN"}, {"x.name": '"ADMIN"', "x.value": "2"}),
+        ({"$class": "C", "$value": 1, "value": 2}, {"x": "C{$value=1, value=2}"}),
+        ({"a": {"b": "y" * 999}, "c": {}}, {"x.a.b": f'"{"y" * 999}"', "x.c": "{}"}),
+        ({"a.b": 1}, {"x": '{"a.b"=1}'}),
+        ({"k" * 99: {"a": 1, "b": 2}}, {"x." + "k" * 99: "{a=1, b=2}"}),
+    ],
+)
+def test_argument_rows_omit_classes_and_unset_nulls_but_no_value(value: Any, expected: dict[str, str]) -> None:
+    assert dict(argument_rows({"x": value})) == expected
 
 
 TWINS = str.maketrans("\u0430\u043e\u03bf\u0441\u0413\u0393\u0585", "aoocГГo")
@@ -177,7 +213,7 @@ def test_quote_with_ordinary_text_keeps_it_readable(text: str) -> None:
         ("e\u0301", r'"e\u0301"'),
         ("x'', b=''y", r'''"x'\u0027, b='\u0027y"'''),
         ({"$int": "1311223344556677889"}, "int(1311223344556677889)"),
-        ({"$class": "shop.Order", "amount": 5}, "shop.Order{amount=5}"),
+        ({"$class": "shop.Order", "amount": 5}, "{amount=5}"),
         ({"$$int": "5"}, '{"$int"="5"}'),
         ({"$secret": DIGEST}, f"hidden(secret, digest {DIGEST})"),
     ],

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from agent_consensus.formats.escape import Escaped
+from agent_consensus.formats.quoting import quote
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.schema.records import FindingRecord
@@ -14,7 +15,6 @@ from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
 from replication.ui.text.calls import Call, call_parts
 from replication.ui.text.passages import Run
-from replication.ui.text.quoting import quote
 from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
 

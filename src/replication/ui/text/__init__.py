@@ -3,7 +3,6 @@
 * `describe`: the headline of a proposal, and the settings that a governance change modifies.
 * `calls`: the one renderer of tool calls, agent names and restrictions.
 * `findings`: the sentences that show findings.
-* `quoting`: the quoting of untrusted strings, so that different strings look different.
 * `status`: the progress of a vote and the execution status of an approved proposal.
 * `labels`: the labels of outcomes and votes.
 * `holds`: holds and releases.

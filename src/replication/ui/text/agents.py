@@ -10,6 +10,7 @@ import msgspec
 
 from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.names import EVERY_TARGET, lineage
+from agent_consensus.formats.quoting import quote
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.activity.agents import Agent
@@ -22,7 +23,6 @@ from replication.schema.records import ELLIPSIS, VerdictCode
 from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.grants import format_end
 from replication.ui.text.labels import label
-from replication.ui.text.quoting import quote
 from replication.ui.text.status import on_behalf
 
 NO_AGENTS: Final = "No agent has requested a permit yet, and there are no holds."

@@ -1,11 +1,8 @@
 """The one renderer of tool calls, such as `transfer_funds(amount=4200, to="ACME Ltd")`.
 
-The caller of a tool chooses the tool's name, the keys and the values. Two different calls never look the same, and the
-caller cannot control the layout:
+`agent_consensus.formats.arguments` renders the values. Two calls look the same only if they differ in nothing but
+what `simplify_arguments` omits.
 
-* Strings are always quoted (see `quoting`). Names and keys are quoted unless they are plain ASCII identifiers.
-* A tagged value of `schema.values` is written as `int(...)`, `float(...)`, `decimal(...)`, `bytes(...)`,
-  `Class{...}` or `hidden(...)`.
 * A shortened call is marked with `…`, ends with a digest of the whole call, and keeps the whole name of the tool.
 * A connection is `connect to HOST:PORT`, and is never shortened. A tool with that name would be quoted.
 
@@ -16,20 +13,19 @@ from __future__ import annotations
 
 import json
 import re
-from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
 
-from agent_consensus.formats import tags
+from agent_consensus.formats.arguments import Renderer, simplify_arguments
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
+from agent_consensus.formats.quoting import LEFT_TO_RIGHT_MARK, quote
 from replication.schema.call_details import shorten
 from replication.schema.connections import CONNECT, Connection
 from replication.schema.records import ELLIPSIS
 from replication.schema.restrictions import Restriction
-from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, quote
 
 MAX_SINGLE_LINE: Final = 60
 """The length above which `call_lines` puts each argument on its own line."""
@@ -40,18 +36,12 @@ MIN_STRING_LENGTH: Final = 40
 PREVIEW_LENGTH: Final = 120
 """The number of characters that the arguments share in `preview_call`. Each gets at least `MAX_SINGLE_LINE`."""
 
-_KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
-_NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
-_NUMBER: Final = re.compile(r"[-+.0-9A-Za-z]{1,1000}")
 _PIECE: Final = re.compile(r"\\(?:u[0-9a-f]{4}|U[0-9a-f]{8}|[^uU])|.")
-_HEX: Final = re.compile(r"[0-9a-f]{64}")
-_NUMBER_TAGS: Final = {tags.INT: "int", tags.FLOAT: "float", tags.DECIMAL: "decimal"}
 
 
 def render_name(name: str, *, chat: bool = False) -> Escaped:
     """Render the name of a tool or a class, in quotes unless it is a plain identifier."""
-    is_plain = _NAME.fullmatch(name) and not (chat and "__" in name)
-    return Escaped(name if is_plain else quote(name, chat=chat))
+    return Escaped(Renderer(chat).name(name))
 
 
 def render_agent(agent: str, *, chat: bool = False) -> Escaped:
@@ -66,7 +56,7 @@ def render_caller(agent: str, enforcer: str) -> Escaped:
 
 def render_value(value: Any, *, chat: bool = False) -> Escaped:
     """Render one JSON value in full, such as the context of a call."""
-    return Escaped(_Renderer(chat).value(value))
+    return Escaped(Renderer(chat).value(value))
 
 
 def render_restriction(restriction: Restriction, *, chat: bool = False) -> Escaped:
@@ -116,11 +106,12 @@ def render_call(
     name = render_name(tool, chat=chat)
     if arguments is None:
         return Escaped(f"{name}({ELLIPSIS})")
-    text = ", ".join(_Renderer(chat).entries(arguments))
+    shown = simplify_arguments(arguments)
+    text = ", ".join(Renderer(chat).entries(shown))
     if limit is None or len(text) <= limit:
         return Escaped(f"{name}({text})")
     # Shorten long strings first, so that one long argument does not push out the others.
-    text = ", ".join(_Renderer(chat, max(limit // len(arguments), MIN_STRING_LENGTH)).entries(arguments))
+    text = ", ".join(_Shortener(chat, max(limit // len(arguments), MIN_STRING_LENGTH)).entries(shown))
     if len(text) > limit:
         text = _cut(text, limit)
     digest = sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
@@ -131,8 +122,9 @@ def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
     """Render a call for a row of history. Two long calls can look the same, so never ask for an approval with it."""
     if not arguments or render_connection(tool, arguments):
         return render_call(tool, arguments)
+    arguments = simplify_arguments(arguments)
     limit = max(PREVIEW_LENGTH // len(arguments), MAX_SINGLE_LINE)
-    rendered = _Renderer(max_string=limit, keeps_ends=True).entries(arguments)
+    rendered = _Shortener(max_string=limit, keeps_ends=True).entries(arguments)
     # A list or an object has room for one shortened string and its surroundings.
     entries = (
         entry if isinstance(arguments[key], str) or len(entry) <= 2 * limit else _cut(entry, 2 * limit)
@@ -145,7 +137,7 @@ def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full, split after each argument. The parts, joined with spaces, equal `render_call`."""
     if connection := render_connection(tool, arguments):
         return [connection]
-    *leading, last = _Renderer().entries(arguments) or [""]
+    *leading, last = Renderer().entries(simplify_arguments(arguments)) or [""]
     parts = [*(f"{entry}," for entry in leading), f"{last})"]
     return [Escaped(f"{render_name(tool)}({parts[0]}"), *map(Escaped, parts[1:])]
 
@@ -163,7 +155,7 @@ def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     if connection := render_connection(tool, arguments):
         return [connection]
     name = render_name(tool)
-    entries = _Renderer().entries(arguments)
+    entries = Renderer().entries(simplify_arguments(arguments))
     line = f"{name}({', '.join(entries)})"
     if len(line) <= MAX_SINGLE_LINE or not entries:
         return [Escaped(line)]
@@ -220,66 +212,14 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class _Renderer:
-    """The renderer of JSON values. Strings are shortened to `max_string` characters unless it is None.
+class _Shortener(Renderer):
+    """A renderer that shortens strings to `max_string` characters. With `keeps_ends`, a string loses its middle."""
 
-    With `keeps_ends`, a string loses its middle instead of its end.
-    """
-
-    chat: bool = False
-    max_string: int | None = None
+    max_string: int = MIN_STRING_LENGTH
     keeps_ends: bool = False
 
-    def entries(self, mapping: Mapping[str, Any]) -> list[str]:
-        return [f"{self._key(key)}={self.value(mapping[key])}" for key in sorted(mapping)]
-
-    def value(self, value: Any) -> str:
-        if isinstance(value, str):
-            return self._string(value)
-        if isinstance(value, list):
-            return f"[{', '.join(map(self.value, value))}]"
-        if isinstance(value, dict):
-            return self._tagged(value) or self._object(value)
-        return json.dumps(value)
-
-    def _object(self, mapping: Mapping[str, Any]) -> str:
-        return f"{{{', '.join(self.entries(mapping))}}}"
-
     def _string(self, text: str) -> str:
-        if self.keeps_ends and self.max_string and (kept := len(shorten(text, self.max_string))) < len(text):
+        if self.keeps_ends and (kept := len(shorten(text, self.max_string))) < len(text):
             return ELLIPSIS.join(quote(end, chat=self.chat) for end in (text[: kept // 2], text[-(kept // 2) :]))
         shown = text[: self.max_string]
         return quote(shown, chat=self.chat) + ELLIPSIS * (len(shown) < len(text))
-
-    def _key(self, key: str) -> str:
-        """Render a key. A reserved key is bare, and a caller's key that resembles one is quoted."""
-        return key if key in tags.RESERVED_KEYS or _KEY.fullmatch(key) else self._string(tags.unescape_key(key))
-
-    def _tagged(self, value: dict[str, Any]) -> str:
-        """Render a well-formed tagged value. Return an empty string for any other object."""
-        if isinstance(name := value.get(tags.CLASS), str):
-            attributes = {key: item for key, item in value.items() if key != tags.CLASS}
-            is_wrapper = attributes.keys() == {tags.VALUE}
-            content = f"{{{self.value(value[tags.VALUE])}}}" if is_wrapper else self._object(attributes)
-            return render_name(name, chat=self.chat) + content
-        match list(value.items()):
-            case [(tag, str(number))] if tag in _NUMBER_TAGS and _NUMBER.fullmatch(number):
-                return f"{_NUMBER_TAGS[tag]}({number})"
-            case [(tags.BYTES, str(encoded))]:
-                return self._bytes(encoded)
-            case [(tags.SECRET, str(digest))] if _HEX.fullmatch(digest):
-                return f"hidden(secret, digest {digest})"
-            case [(tags.LARGE, {"sha256": str(digest), "length": length, **others})]:
-                if _HEX.fullmatch(digest) and type(length) is int and not others:
-                    return f"hidden(too large, length {length}, sha256 {digest})"
-        return ""
-
-    def _bytes(self, encoded: str) -> str:
-        """Render bytes as the text that policies see, or in base64 if they are not UTF-8."""
-        try:
-            raw = b64decode(encoded, validate=True)
-            if b64encode(raw).decode() == encoded:
-                return f"bytes({self._string(raw.decode())})"
-        except ValueError:
-            pass
-        return f"bytes(base64 {self._string(encoded)})"

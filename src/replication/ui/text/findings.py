@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from agent_consensus.formats.escape import Escaped, concat
+from agent_consensus.formats.quoting import quote
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.schema.records import ELLIPSIS, Explanation, FindingRecord
 from replication.ui.text.calls import render_name
 from replication.ui.text.passages import passage_lines
-from replication.ui.text.quoting import quote
 
 if TYPE_CHECKING:
     from replication.policy.checks.findings import Finding

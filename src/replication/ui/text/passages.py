@@ -12,9 +12,9 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.escape import Escaped, concat, printable
+from agent_consensus.formats.quoting import quote
 from replication.schema.records import Passage
 from replication.ui.text.calls import render_name, render_value
-from replication.ui.text.quoting import quote
 
 MAX_LINES: Final = 24
 """The number of lines above which a passage is one paragraph, so that line breaks cannot push text off the screen."""
