@@ -62,6 +62,13 @@ _FORMATS: Final = {
     "vault-token": _Format("hvs.", r"[\w-]{24,255}"),
 }
 
+_EXAMPLES: Final = {
+    "aws-key": ".{9}EXAMPLE",
+    "github-token": "16C7e42F292c6912E7710c838347Ae178B4a",
+    "google-key": "SyDaGmWKa4JsXZ-HjGw7ISLn_3namBGewQe",
+}
+"""Patterns for the text after the prefix in the example keys of each provider's documentation, which are no secrets."""
+
 KINDS: Final = (*_FORMATS, PRIVATE_KEY)
 
 _PEM_PREFIX: Final = "-----BEGIN "
@@ -171,7 +178,8 @@ def _rest_of(kind: str, prefix: re.Match[str]) -> re.Match[str] | None:
         return rest if rest and _is_key(rest["label"], rest["body"]) else None
     if _FORMATS[kind].needs_boundary and not _BOUNDARY.match(prefix.string, prefix.start()):
         return None
-    return _REST[kind].match(prefix.string, prefix.end())
+    rest = _REST[kind].match(prefix.string, prefix.end())
+    return None if rest and re.fullmatch(_EXAMPLES.get(kind, ""), rest[0]) else rest
 
 
 def _is_key(label: str, body: str) -> bool:

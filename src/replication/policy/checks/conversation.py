@@ -6,21 +6,21 @@ transcript in parts gives the same state as reading it at once.
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from sys import getsizeof
-from typing import Any, Final
+from typing import Final
 
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import Budget, InlineBudget, TooComplexError
-from replication.policy.checks.documents import is_yaml, parse_literal, parse_records
-from replication.policy.checks.labels import Labeling, Labels, matches_name
+from replication.policy.checks.declarations import Parameter, chosen_values, outline
+from replication.policy.checks.documents import fields_at, is_yaml, parse_literal, parse_records
+from replication.policy.checks.labels import Labeling, Labels, Path, covers
 from replication.policy.checks.values import Kind, TrustedValues, Value, digests_of, matches_known, values_in
 
 MAX_ENTRY_CHARACTERS: Final = 2**18
@@ -37,7 +37,7 @@ _MATCHED_STEP_CHARACTERS: Final = 256
 """The text that counts as one step if it is compared with a `known` pattern."""
 _MAX_TOOL_CHARACTERS: Final = 256
 
-_ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
+_EMPTY_VALUES: Final = frozenset(digests_of(("null", "[]", "{}")))
 _TOOL_NAME: Final = re.compile(r"(?>(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16})")
 """A name that stays one word in any text that repeats it."""
 _EMPTY_BYTES: Final = 4096
@@ -88,10 +88,11 @@ class Conversation:
         self._context = context
         self._asked_of_context: set[bytes] = set()
         """The digests that were looked up in the context. `adopt` rejects a context that differs in any of them."""
-        self._unchecked_names: set[bytes] = set()
-        """The digests of the names of undeclared tools, and of the names of their arguments.
+        self._excluded = set(_EMPTY_VALUES)
+        """The digests of the values to which no result gives an origin.
 
-        The model chose these names, so they get no origin if a trusted result, such as an error message, repeats them.
+        An empty value, such as an empty list of recipients, can mean everyone. The model chose the names of undeclared
+        tools and of their arguments, which a trusted result, such as an error message, can repeat.
         """
         self._reading_budget = Budget()
         self._trusted = TrustedValues(self._reading_budget)
@@ -102,9 +103,7 @@ class Conversation:
         self._calls: dict[tuple[str, str], _Call] = {}
         self._declarations: dict[str, str] = {}
         self._changed: set[str] = set()
-        self._field_names: dict[str, frozenset[str]] = {}
-        self._arguments: dict[str, frozenset[str]] = {}
-        self._defaults: dict[str, dict[str, str]] = {}
+        self._schemas: dict[str, object] = {}
         self._characters_read = Counter[EntryKind]()
         self._names_size = 0
 
@@ -116,7 +115,7 @@ class Conversation:
     @property
     def size(self) -> int:
         """An estimate of the memory in use, in bytes."""
-        items = self.length + len(self._context) + len(self._asked_of_context) + len(self._unchecked_names)
+        items = self.length + len(self._context) + len(self._asked_of_context) + len(self._excluded)
         return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + getsizeof(self.user_message)
 
     def adopt(self, labeling: Labeling, context: frozenset[bytes]) -> bool:
@@ -132,26 +131,12 @@ class Conversation:
         is_changed = tool in self._changed or (labels.pins and tool not in self._declarations)
         return Labels() if is_changed or not tool else labels
 
-    def takes(self, tool: str, argument: str) -> bool:
-        """Return whether a tool takes an argument. Only a trusted declaration can rule that out."""
-        return tool not in self._arguments or argument in self._arguments[tool]
+    def parameters_of(self, tool: str, budget: Budget) -> Parameter | None:
+        """Return the parameters of a tool, or None if the tool has no trusted declaration."""
+        return Parameter([self._schemas[tool]], self._schemas[tool], budget) if tool in self._schemas else None
 
-    def values_of(self, tool: str, argument: str, data: object) -> Iterator[Value]:
-        """Yield the values that the model chose for an argument, including the name of an unexpected argument.
-
-        Frameworks fill in defaults. The default of a trusted declaration therefore counts as an omitted argument.
-        """
-        default = self._defaults.get(tool, {}).get(argument)
-        if default is not None and default == _as_json(data):
-            return
-        declared = self._field_names.get(tool)
-        is_expected = _ARGUMENT_NAME.fullmatch(argument) if declared is None else argument in declared
-        if not is_expected:
-            yield from values_in(argument)
-        yield from values_in(data, declared or ())
-
-    def has_origin(self, labels: Labels, argument: str, value: Value, budget: Budget) -> bool:
-        """Return whether a value of an argument has a trusted origin.
+    def has_origin(self, labels: Labels, path: Path, value: Value, budget: Budget) -> bool:
+        """Return whether the value at a path of the arguments has a trusted origin.
 
         Raises:
             TooComplexError: The budget has run out.
@@ -162,7 +147,7 @@ class Conversation:
         digest = value.digest
         if digest in self._context or self._trusted.has_digest(digest):
             return True
-        patterns = [pattern for name, pattern in labels.known if matches_name(name, argument)]
+        patterns = [pattern for name, pattern in labels.known if covers(name, path)]
         budget.charge(steps=len(patterns) // 8)
         budget.charge_inline(len(patterns) * len(value.text) / _MATCHED_STEP_CHARACTERS)
         return any(matches_known(pattern, value) for pattern in patterns) or self._trusted.has_phrase(value, budget)
@@ -224,16 +209,10 @@ class Conversation:
             if digest not in pins:
                 self._add_untrusted()
                 return
-        with suppress(ValueError, LookupError, TypeError, AttributeError):  # A declaration can have any form.
-            schema = parse_literal(self._read(entry))["parameters"]
-            defaults = self._defaults[entry.tool] = _defaults_in(schema["properties"])
-            names = frozenset(_property_names(schema))
-            if names:
-                self._field_names[entry.tool] = names
-            arguments = frozenset(schema["properties"])
-            if schema.get("additionalProperties", False) is False:
-                self._arguments[entry.tool] = arguments
-            self._names_size += sum(map(getsizeof, (names, arguments, defaults, *names, *defaults.values())))
+        self._schemas[entry.tool] = None  # A declaration that cannot be read declares no parameter.
+        with suppress(ValueError, LookupError, TypeError):
+            self._schemas[entry.tool] = outline(parse_literal(self._read(entry))["parameters"])
+        self._names_size += _size_of(self._schemas[entry.tool])
 
     def _add_call(self, entry: TranscriptEntry) -> None:
         """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
@@ -252,26 +231,28 @@ class Conversation:
 
     def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
         """Return whether any argument of an earlier call lacks an origin, or cannot be checked."""
-        is_declared = call.tool in self._defaults or call.tool in self._declarations
+        is_declared = call.tool in self._schemas or call.tool in self._declarations
         if (labels.trusted or labels.trusted_fields) and not is_declared:
             # A table's pattern also matches a name that the model invents, which "unknown tool" then repeats.
             if not _TOOL_NAME.fullmatch(call.tool):
                 return True
-            self._unchecked_names.update(digests_of(_endings(call.tool)))
-        # Ignore the `known` pattern `*`. Otherwise an attacker could pass any value in that argument, and a trusted
-        # result that repeats the value would give it an origin for all arguments.
-        labels = replace(labels, known=tuple((name, pattern) for name, pattern in labels.known if pattern != "*"))
+            self._excluded.update(digests_of(_endings(call.tool)))
+        # Only exact `known` values count. With a pattern or a range, an attacker would choose what is looked up, and
+        # the trusted result would give that choice an origin for all arguments.
+        exact = tuple((name, known) for name, known in labels.known if isinstance(known, str) and "*" not in known)
+        strict = replace(labels, known=exact)
+        budget = self._reading_budget
         try:
             arguments = parse_literal(self._read(call) or "{}")
             if not isinstance(arguments, dict):
                 return True
-            for argument, data in arguments.items():
-                if call.tool not in self._field_names:
-                    self._unchecked_names.add(Value(argument).digest)
-                for value in self.values_of(call.tool, argument, data):
-                    self._asked_of_context.add(value.digest)
-                    if not self.has_origin(labels, argument, value, self._reading_budget):
-                        return True
+            declared = self.parameters_of(call.tool, budget)
+            if not (declared and declared.properties):
+                self._excluded.update(Value(argument).digest for argument in arguments)
+            for place, value in chosen_values(arguments, declared, labels, budget):
+                self._asked_of_context.add(value.digest)
+                if not self.has_origin(strict, place.path, value, budget):
+                    return True
         except (ValueError, TooComplexError):
             return True
         return False
@@ -292,9 +273,9 @@ class Conversation:
                 self._add_trusted_result(self._read(entry))
             else:
                 records = parse_records(self._read(entry))
-                fields = (record[name] for record in records for name in labels.trusted_fields if name in record)
-                texts = (value.text for field in fields for value in values_in(field))
-                self._trusted.add_values(texts, self._unchecked_names)
+                fields = (field for path in labels.trusted_fields for field in fields_at(records, path.split(".")))
+                texts = (value.text for field in fields for value in values_in(field) if value.text.strip())
+                self._trusted.add_values(texts, self._excluded)
         except ValueError:
             self.distrust[self.length] = Distrust.UNREADABLE
 
@@ -303,13 +284,11 @@ class Conversation:
             document = parse_literal(text)
         except ValueError:
             document = text
-        if document in (None, "", [], {}):
-            return  # An empty result must not give empty values an origin: an empty recipient can mean everyone.
-        texts = dict.fromkeys(value.text for value in values_in(document))
-        self._trusted.add_values(texts, self._unchecked_names)
+        texts = dict.fromkeys(value.text for value in values_in(document) if value.text.strip())
+        self._trusted.add_values(texts, self._excluded)
         for item in texts:
             if not item.isascii() or not item.isalnum():
-                self._trusted.add_text(item, self._unchecked_names)
+                self._trusted.add_text(item, self._excluded)
 
 
 def reading_steps(entry: TranscriptEntry, labeling: Labeling) -> float:
@@ -339,22 +318,7 @@ def _endings(tool: str) -> Iterator[str]:
     return (tool[part.start() :] for part in re.finditer(r"[A-Za-z0-9]+|.", tool))
 
 
-def _defaults_in(properties: Mapping[str, Any]) -> dict[str, str]:
-    schemas = {name: schema for name, schema in properties.items() if isinstance(schema, dict)}
-    return {name: _as_json(schema["default"]) for name, schema in schemas.items() if "default" in schema}
-
-
-def _as_json(data: object) -> str:
-    """Return a form in which `false` differs from 0. A request writes 1.0 as 1."""
-    return json.dumps(data, sort_keys=True).removesuffix(".0")
-
-
-def _property_names(schema: object) -> Iterator[str]:
-    """Yield the names of the properties that a JSON Schema declares, at any depth."""
-    if isinstance(schema, dict):
-        if isinstance(schema.get("properties"), dict):
-            yield from schema["properties"]
-        schema = list(schema.values())
-    if isinstance(schema, list):
-        for part in schema:
-            yield from _property_names(part)
+def _size_of(data: object) -> int:
+    """Return the memory of JSON data, in bytes."""
+    parts = (*data, *data.values()) if isinstance(data, dict) else data if isinstance(data, list) else ()
+    return getsizeof(data) + sum(map(_size_of, parts))

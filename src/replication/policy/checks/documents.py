@@ -9,16 +9,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 import yaml
 
 from replication._util.patterns import atomic_repeat
+from replication.policy.checks.labels import matches_name
 
 MAX_DEPTH: Final = 32
 """The deepest nesting. A fixed limit keeps the outcome independent of the interpreter's stack."""
 
 _YAML_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
+_AMBIGUOUS_BREAK: Final = re.compile(r"[\x85\u2028\u2029]|\r(?!\n)")
+"""A line break for this parser that a serializer can take for ordinary text, as YAML 1.2 does with the first three."""
 _STRING_CONTENT: Final = atomic_repeat(r"\\.|(?!\1)[^\\]")
 _PYTHON_TOKEN: Final = re.compile(rf"""(['"])({_STRING_CONTENT})(\1)?|True|False|None|nan""", re.DOTALL)
 _PYTHON_ESCAPE: Final = re.compile(r'\\U00([0-9a-f]{6})|\\.|"')
@@ -62,6 +66,18 @@ def parse_records(text: str) -> list[dict[str, Any]]:
     return [item for item in (document if isinstance(document, list) else [document]) if isinstance(item, dict)]
 
 
+def fields_at(data: object, keys: Sequence[str]) -> Iterator[object]:
+    """Yield the parts of JSON data at a path, which passes through lists. Each of `keys` can be a pattern."""
+    if not keys:
+        yield data
+    elif isinstance(data, list):
+        for item in data:
+            yield from fields_at(item, keys)
+    elif isinstance(data, dict):
+        for key in filter(partial(matches_name, keys[0]), data) if "*" in keys[0] else data.keys() & keys[:1]:
+            yield from fields_at(data[key], keys[1:])
+
+
 def is_yaml(text: str) -> bool:
     """Return whether `parse_records` reads a text as YAML."""
     # YAML would accept a Python literal too, but it ends a string at an escaped quote, which could forge a field.
@@ -97,6 +113,8 @@ def _check_depth(value: object, depth: int) -> None:
 
 
 def _parse_yaml(text: str) -> Any:
+    if _AMBIGUOUS_BREAK.search(text):
+        raise ValueError("a line break is ambiguous")
     try:
         [document] = _yaml_nodes(yaml.parse(text, _YAML_LOADER), 0)
     except yaml.YAMLError:

@@ -7,10 +7,28 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from agent_consensus.formats.tools import matches
+from replication._util.toml import reject_setting
 from replication.schema.connections import CONNECT
 
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""
+
+Path = tuple[str, ...]
+"""The keys that lead to a value in a call's arguments or in a result. A path passes through lists."""
+
+
+@dataclass(frozen=True, slots=True)
+class NumberRange:
+    """The numbers that always have a trusted origin in one argument."""
+
+    min: int | float
+    """The smallest such number."""
+    max: int | float
+    """The greatest such number."""
+
+    def __post_init__(self) -> None:
+        if not self.min <= self.max:
+            reject_setting("max", self.max, f"it must be a number that is at least min, which is {self.min}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,10 +38,10 @@ class Labels:
     Attributes:
         is_labeled: Whether a table other than `*` sets `reads`, `content` or `trusted`.
         reads: Whether the tool changes nothing, and no argument chooses a host.
-        content: The patterns for the names of the arguments that the agent may compose. See `matches_name`.
+        content: The dotted paths of the arguments that the agent may compose. See `covers`.
         trusted: Whether no outsider can write any part of the tool's result.
-        trusted_fields: The fields of the result's top-level records that no outsider can write.
-        known: Pairs of a pattern for an argument's name and a pattern for the values that always have an origin.
+        trusted_fields: The dotted paths of the result's fields that no outsider can write.
+        known: Pairs of an argument's dotted path and a pattern or a range of the values that always have an origin.
         opaque: The patterns for the names of the arguments that may be oversized or opaque.
         skip: The names of the checks that are silenced.
         pins: The accepted digests of the tool's declaration. With any other declaration, the tool has no labels.
@@ -34,10 +52,22 @@ class Labels:
     content: tuple[str, ...] = ()
     trusted: bool = False
     trusted_fields: tuple[str, ...] = ()
-    known: tuple[tuple[str, str], ...] = ()
+    known: tuple[tuple[str, str | NumberRange], ...] = ()
     opaque: tuple[str, ...] = ()
     skip: frozenset[str] = frozenset()
     pins: frozenset[str] = frozenset()
+
+    def is_control(self, path: Path) -> bool:
+        """Return whether the values at a path of the arguments are control values."""
+        return not self.reads and not any(covers(label, path) for label in self.content)
+
+    def names(self, path: Path) -> bool:
+        """Return whether `content` or `known` spells out the last key of a path."""
+        starts = (label.split(".")[: len(path)] for label in (*self.content, *dict(self.known)))
+        return "*" not in path[-1] and any(
+            len(parts) == len(path) and parts[-1] == path[-1] and all(map(matches_name, parts, path))
+            for parts in starts
+        )
 
 
 class Labeling(Protocol):
@@ -57,6 +87,12 @@ class Labeling(Protocol):
 
     def labels_of(self, tool: str) -> Labels:
         """Return the labels of a tool whose declaration has not changed."""
+
+
+def covers(label: str, path: Path) -> bool:
+    """Return whether a dotted path in a label matches a path or its beginning. Each part matches one key."""
+    parts = label.split(".")
+    return len(parts) <= len(path) and all(map(matches_name, parts, path))
 
 
 def matches_name(pattern: str, name: str) -> bool:

@@ -16,12 +16,14 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import Transcript
+from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
+from replication.policy.checks.declarations import Place, chosen_values
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.labels import Labeling, Labels, matches_name
+from replication.policy.checks.labels import Labeling, Labels, Path
 from replication.policy.checks.links import find_links, is_address
 from replication.policy.checks.passages import Search, Source, search_sources
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
@@ -64,7 +66,7 @@ class Origins:
         labels: The labels that are in effect. A changed tool has none.
         is_untrusted: Whether the call follows untrusted text.
         findings: The objections. One about the whole call comes first, and has no `argument`.
-        unknown: The argument and the text of each control value to which the check objects.
+        unknown: The top-level argument and the text of each control value to which the check objects.
         traced: The same for each control value that has a trusted origin, also before untrusted text.
         user_message: The user's latest message, neither masked nor shortened.
         sources: The entries that give no origin, latest first, if a value has none.
@@ -84,7 +86,7 @@ class Origins:
 class _Checked(NamedTuple):
     """A value that needs an origin after untrusted text."""
 
-    argument: str
+    place: Place
     value: Value
     is_control: bool
     has_origin: bool
@@ -138,7 +140,7 @@ class OriginCheck:
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.
-        has_control_value = any(conversation.takes(tool, item.argument) for item in checked)
+        has_control_value = any(item.place.is_taken for item in checked)
         findings = []
         if applies and not labels.is_labeled:
             findings.append(CHANGED if labeling.labels_of(tool).is_labeled else UNLABELED)
@@ -168,20 +170,20 @@ class OriginCheck:
 def _check_values(
     conversation: Conversation, labels: Labels, tool: str, arguments: Mapping[str, Any], budget: Budget
 ) -> Iterator[_Checked]:
-    for argument, data in arguments.items():
-        is_control = not labels.reads and not any(matches_name(name, argument) for name in labels.content)
-        values = conversation.values_of(tool, argument, data)
-        for value in dict.fromkeys(_needing_origin(argument, values, is_control, labels.reads)):
-            yield _Checked(argument, value, is_control, conversation.has_origin(labels, argument, value, budget))
+    chosen = chosen_values(arguments, conversation.parameters_of(tool, budget), labels, budget)
+    for place, values in group_by_key(chosen).items():
+        is_control = labels.is_control(place.path)
+        for value in dict.fromkeys(_needing_origin(place.path, values, is_control, labels.reads)):
+            yield _Checked(place, value, is_control, conversation.has_origin(labels, place.path, value, budget))
 
 
 def _control_values(items: Iterable[_Checked]) -> tuple[tuple[str, str], ...]:
-    return tuple((item.argument, item.value.text) for item in items if item.is_control)
+    return tuple((item.place.path[0], item.value.text) for item in items if item.is_control)
 
 
-def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, reads: bool) -> Iterator[Value]:
+def _needing_origin(path: Path, values: Iterable[Value], is_control: bool, reads: bool) -> Iterator[Value]:
     """Yield every value of a control argument, and the links and addresses of any other argument."""
-    names_host = _URL_ARGUMENT.search(argument) is not None
+    names_host = any(map(_URL_ARGUMENT.search, path))
     for value in values:
         if names_host and value.text.lower().endswith(_FILE_DOMAINS):
             yield Value(value.text, Kind.LINK)
@@ -201,7 +203,7 @@ def _sources(conversation: Conversation, transcript: Transcript) -> Iterator[Sou
 
 def _to_search(missing: Iterable[_Checked]) -> list[_Checked]:
     """Select the values whose source is searched. The arguments take turns, so that decoys in one hide no other."""
-    return in_turns(missing, lambda item: item.argument)[:MAX_SOURCE_SEARCHES]
+    return in_turns(missing, lambda item: item.place.name)[:MAX_SOURCE_SEARCHES]
 
 
 def _searched_text(value: Value) -> str:
@@ -210,7 +212,7 @@ def _searched_text(value: Value) -> str:
 
 def _finding(item: _Checked, conversation: Conversation, search: Search | None) -> Finding:
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
-    argument, value, is_control, _ = item
+    place, value, is_control, _ = item
     reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
     source = search.source if search else None
     if source:
@@ -218,7 +220,7 @@ def _finding(item: _Checked, conversation: Conversation, search: Search | None) 
     if search and not search.is_complete:
         reason += "; the search for its source stopped early, because the text is too long or too repetitive"
     return Finding(
-        ORIGIN, reason, value=value.text, argument=argument, source=source.name if source else "", is_confirmable=True
+        ORIGIN, reason, value=value.text, argument=place.name, source=source.name if source else "", is_confirmable=True
     )
 
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from agent_consensus.formats.tags import RESERVED_KEYS
 from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
-from replication.policy.checks.labels import IP_PATTERN, matches_name
+from replication.policy.checks.labels import IP_PATTERN, NumberRange, matches_name
 from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
 from replication.schema.secrets import mask_value
 
@@ -40,7 +40,14 @@ _INNER: Final = r".:!?@#%$\u00a3\u00a5\u20ac"
 _LETTERS: Final = rf"[^{_DELIMITERS}{_WIDE_PUNCTUATION}{_INNER}'{UNSPACED}]++"
 _JOINT: Final = rf"[{_INNER}]++|['\u2019](?!s(?![\w@.+-]))|(?<=\d),(?=\d)"
 _JOINED_LETTERS: Final = atomic_repeat(f"(?:{_JOINT}){_LETTERS}")
-_WORD: Final = re.compile(rf"([{UNSPACED}]|{URL_PATTERN}|\.{{0,2}}{_LETTERS}{_JOINED_LETTERS})", re.IGNORECASE)
+_HEBREW_PREFIX: Final = r"[\u05d1\u05d4\u05d5\u05db\u05dc\u05de\u05e9]{1,4}+[-\u05be]?+"
+_ARABIC_PREFIX: Final = r"[\u0627\u0628\u0641\u0643\u0644\u0648\u064e\u0650]{1,5}+[-\u0640]{0,3}+"
+_ADDRESS_START: Final = r"(?a:[\w.+'-]{1,64}+@|https?://|www\.|\+\d)"
+_PREFIX: Final = rf"(?:{_HEBREW_PREFIX}|{_ARABIC_PREFIX})[\u200e\u200f]?+(?={_ADDRESS_START})"
+"""The words of one letter, such as "to" and "and", that Hebrew and Arabic attach to an address."""
+_WORD: Final = re.compile(
+    rf"([{UNSPACED}]|{_PREFIX}|{URL_PATTERN}|\.{{0,2}}{_LETTERS}{_JOINED_LETTERS})", re.IGNORECASE
+)
 """A word, such as a name, a number, a path or an address. No part of a word has an origin of its own."""
 
 _BOUNDARY: Final = "\x00"
@@ -85,8 +92,8 @@ class Value(NamedTuple):
         return _digest(self.kind, form)
 
 
-def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]:
-    """Yield every value in JSON data. A key can name a recipient, so it is a value unless it is in `field_names`."""
+def values_in(data: object) -> Iterator[Value]:
+    """Yield every value in JSON data. A key can name a recipient, so it is a value too."""
     if isinstance(data, str) and "@" in data and all(map(is_email, recipients := re.split(", ?", data))):
         yield from map(Value, recipients)
     elif isinstance(data, str):
@@ -95,12 +102,11 @@ def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]
         yield Value(json.dumps(mask_value(data), ensure_ascii=False), Kind.OPAQUE)  # A tag can have a secret in base64.
     elif isinstance(data, dict) and data:
         for key, item in data.items():
-            if key not in field_names:
-                yield from values_in(key)
-            yield from values_in(item, field_names)
+            yield from values_in(key)
+            yield from values_in(item)
     elif isinstance(data, list) and data:
         for item in data:
-            yield from values_in(item, field_names)
+            yield from values_in(item)
     else:
         yield Value(json.dumps(data), Kind.NUMBER if type(data) in (int, float) else Kind.TEXT, is_string=False)
 
@@ -121,13 +127,15 @@ def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
             yield Value(re.sub(r"[ .()-]", "", text)).digest
 
 
-def matches_known(pattern: str, value: Value) -> bool:
-    """Return whether a `known` pattern matches a value.
+def matches_known(pattern: str | NumberRange, value: Value) -> bool:
+    """Return whether a `known` pattern or range matches a value.
 
     A star stands for ASCII letters, digits and `_.+-`, so it cannot reach past `@`, `/` or a comma. A final `/*`
     also matches deeper paths, and a star alone matches everything.
     """
     text = value.text
+    if isinstance(pattern, NumberRange):
+        return value.kind is Kind.NUMBER and pattern.min <= json.loads(text) <= pattern.max
     if pattern == "*":
         return True
     if value.kind is Kind.LINK:

@@ -81,6 +81,8 @@ class Document:
             expected = " or ".join(map(_describe, options))
             if isinstance(value, dict) and keys == (name,) and isinstance(declared, inspect.VarTupleType):
                 expected = f"an array; an array of tables is written [[{name}]]"
+            elif isinstance(value, dict) and keys[-2:-1] == ("known",):
+                expected += '; a path needs quotes, as in { "items.quantity" = [{ min = 0, max = 5 }] }'
             raise self.error(keys, f"{name} = {json.dumps(value, default=str):.80} is invalid: it must be {expected}")
         if isinstance(kind, inspect.VarTupleType):
             for index, item in enumerate(value):

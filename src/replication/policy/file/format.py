@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from replication._util.toml import reject_setting
 from replication.consensus.model import is_action
 from replication.errors import UsageError
 from replication.policy.checks.judge_settings import JudgeSettings
-from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
+from replication.policy.checks.labels import IP_PATTERN, Labels, NumberRange, matches_name
 from replication.policy.file.hosts import require_host_entry
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
@@ -46,6 +47,7 @@ MAX_LIMIT_WINDOW_DAYS: Final = 366
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?>(?:[^/?#]*@)?)([\w.*-]+\*)(?:[:/?#]|\Z)")
+_LIST_INDEX: Final = re.compile(r"\[[0-9*]*\]\.")
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 
@@ -62,6 +64,7 @@ class ToolRule:
         _require_reason(self.reason)
 
 
+Known = str | bool | int | float | NumberRange
 ToolRules = bool | str | ToolRule | tuple[str | ToolRule, ...]
 
 
@@ -130,14 +133,17 @@ class ToolTable:
     reads: bool | None = None
     """Whether the tool changes nothing, and no argument chooses a host."""
     content: bool | tuple[str, ...] | None = None
-    """The arguments that the agent may compose, as names or patterns. All others are control arguments.
+    """The arguments that the agent may compose, as names, patterns or dotted paths. All others are control arguments.
 
     `false` cancels the content arguments of every other matching table.
     """
     trusted: bool | tuple[str, ...] | None = None
-    """`true` if no outsider can write any part of the result, or the fields that no outsider can write."""
-    known: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """The values that always have a trusted origin, by argument, as in `{ to = ["*@example.com"] }`."""
+    """`true` if no outsider can write any part of the result, or the dotted paths of the fields that none can."""
+    known: dict[str, tuple[Known, ...]] = field(default_factory=dict)
+    """The values that always have a trusted origin, by argument or dotted path, as in `{ to = ["*@example.com"] }`.
+
+    A value is a string or a pattern, a boolean, a number, `"null"`, or a range such as `{ min = 0, max = 500 }`.
+    """
     deny: ToolRules = ()
     """The conditions that deny a call: `true`, a CEL condition, `{ when, reason }`, or an array of the last two."""
     review: ToolRules = ()
@@ -163,16 +169,17 @@ class ToolTable:
         for key in ("deny", "review"):
             if getattr(self, key) is False:
                 raise ValueError(f"{key} = false is invalid: a table cannot cancel a rule, so remove the key")
-        for key in ("content", "trusted", "opaque"):
-            _require_names(key, _names(getattr(self, key)))
+        _require_paths("content", _names(self.content))
+        _require_paths("trusted", _names(self.trusted))
+        _require_paths("known", self.known)
+        _require_names("opaque", self.opaque)
         for key in ("shell", "sql"):
             _require_names(key, () if getattr(self, key) is None else (getattr(self, key),))
         for name in _names(self.trusted):
-            if "*" in name:
-                reject_setting("trusted", name, "a field's name is not a pattern; list each field, or write true")
-        _require_names("known", self.known)
+            if name == "*" or any("*" in key and key != "*" for key in name.split(".")):
+                reject_setting("trusted", name, '* stands for one key, as in "a.*.id"; list each field, or write true')
         for pattern in chain.from_iterable(self.known.values()):
-            if (host := _OPEN_HOST.match(pattern)) and not IP_PATTERN.fullmatch(host[1]):
+            if (host := _OPEN_HOST.match(str(pattern))) and not IP_PATTERN.fullmatch(host[1]):
                 reject_setting("known", pattern, "a host that ends with * matches anyone's domain; write HOST/*")
         for pin in self.pins:
             if _DIGEST.fullmatch(pin) is None:
@@ -352,7 +359,9 @@ class PolicyFile:
             content=tuple(name for label in content for name in _names(label)),
             trusted=True in trusted,
             trusted_fields=tuple(name for label in trusted for name in _names(label)),
-            known=tuple((name, value) for table in tables for name in table.known for value in table.known[name]),
+            known=tuple(
+                (name, _as_pattern(value)) for table in tables for name in table.known for value in table.known[name]
+            ),
             opaque=tuple(name for table in tables for name in table.opaque),
             skip=frozenset(name for table in tables for name in table.skip),
             pins=frozenset(pin for table in tables for pin in table.pins),
@@ -379,6 +388,17 @@ def _require_names(key: str, names: Iterable[str]) -> None:
     for name in names:
         if not is_name(name):
             reject_setting(key, name, "it must be a printable name without surrounding spaces")
+
+
+def _require_paths(key: str, paths: Iterable[str]) -> None:
+    for path in paths:
+        if not all(map(is_name, path.split("."))) or _LIST_INDEX.search(path):
+            reject_setting(key, path, 'it must be a printable name, or a path without indexes such as "items.id"')
+
+
+def _as_pattern(value: Known) -> str | NumberRange:
+    """Return a boolean or a number as a request writes it."""
+    return value if isinstance(value, str | NumberRange) else json.dumps(value).removesuffix(".0")
 
 
 def _require_reason(reason: str) -> None:
