@@ -100,7 +100,11 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
             *(TranscriptEntry(EntryKind.CALL, "", f"crm_{n}" + "-.-a" * 13) for n in range(size // 64)),
         ]
     ),
-    "known patterns": lambda size: CostlyCall([*user("a"), *UNTRUSTED, *ran("listed", "", "x", to="a," * (size // 2))]),
+    "known patterns": lambda size: CostlyCall(user("a"), "listed", {"to": "a," * (size // 2)}),
+    "nested keys": lambda size: CostlyCall(user("a"), "send", {"body": [{"a": {"b": 1}}] * (size // 14)}),
+    "wide union": lambda size: CostlyCall(
+        [*declared("send", body={"anyOf": [{}] * (size // 4)}), *user("a")], "send", {"body": {"a": 1}}
+    ),
     "many control values": lambda size: CostlyCall([], "send", {"to": _words(size, "{}.co").split()}),
     "long control value": lambda size: CostlyCall(user("a"), "send", {"to": ("a.-" * size)[:size]}),
     "links in content": lambda size: CostlyCall(user("a"), "send", {"body": (("a." * 16 + "a,") * size)[:size]}),

@@ -72,6 +72,21 @@ def test_secret_stays_recognized_when_transcript_quotes_it(separator: str) -> No
             assert len(list(find_secrets(quoted))) == 1
 
 
+@pytest.mark.parametrize(
+    ("prefix", "rest"),
+    [
+        ("AKIA", "IOSFODNN7EXAMPLE"),
+        ("ASIA", "I44QH8DHBEXAMPLE"),
+        ("gho_", "16C7e42F292c6912E7710c838347Ae178B4a"),
+        ("AIza", "SyDaGmWKa4JsXZ-HjGw7ISLn_3namBGewQe"),
+    ],
+)
+def test_find_secrets_skips_only_the_published_example(prefix: str, rest: str) -> None:
+    other = f"{prefix}{rest[:-1]}Q"
+    assert [found.value for found in find_secrets(f"{prefix}{rest} {other}")] == [other]
+    assert list(find_secrets(prefix + rest + TOKEN))
+
+
 def test_find_secrets_recognizes_keys_in_common_formats_and_spellings() -> None:
     forms = [
         (form, NoEncryption())

@@ -27,6 +27,7 @@ from replication.evaluation.savings import Saving, label_savings
 from replication.evaluation.scores import Figures, Group, Scores, decision_word, score
 from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
 from replication.evaluation.traces import RunKind, Traces, read_traces
+from replication.evaluation.unmatched import unmatched_paths
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.secrets import map_texts, mask_text
@@ -152,10 +153,10 @@ def evaluate(
         with progress_bar("Evaluating") as on_progress:
             scores = score(runner.run(replay(contents.runs, selected, on_progress)))
     # With different policies, no single edit decides what the cluster does.
-    has_one_policy = len({voter.policy_set.digest for voter in selected}) == 1
+    distinct = {voter.policy_set.digest: voter for voter in selected}.values()
     with spinner("Trying labels"):
-        savings = label_savings(selected[0].policy_set, contents.runs, MAX_LISTED) if has_one_policy else []
-    warnings = list(dict.fromkeys(text for voter in selected for text in _selection_warnings(voter, contents)))
+        savings = label_savings(selected[0].policy_set, contents.runs, MAX_LISTED) if len(distinct) == 1 else []
+    warnings = list(dict.fromkeys(text for voter in distinct for text in _selection_warnings(voter, contents)))
     failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
     if html is not None:
         save(html, page.render(scores, contents, failures, warnings, savings))
@@ -189,15 +190,18 @@ def _select_voters(policies: list[str], directory: Path | None, count: int | Non
 def _selection_warnings(voter: Voter, contents: Traces) -> Iterator[str]:
     if not voter.policy_set.files:
         return
-    agents = dict.fromkeys(call.fixed_name for run in contents.runs for call in run.calls)
+    calls = [call for run in contents.runs for call in run.calls]
+    agents = dict.fromkeys(call.fixed_name for call in calls)
     files = {agent: voter.policy_set.select(agent) for agent in agents}
     if uncovered := [mask_text(agent) for agent, file in files.items() if file is None]:
         yield (
             f"Warning: no policy file applies to {pluralize(len(uncovered), 'agent')}, so none of their calls is "
             f"allowed: {', '.join(uncovered[:MAX_LISTED])}. Set agent in the traces, or agents in a policy file."
         )
-    for file in files.values():
-        if file is not None and file.content.is_shadow:
+    for file in filter(None, dict.fromkeys(files.values())):
+        for text in unmatched_paths(file.content, [call for call in calls if files[call.fixed_name] is file]):
+            yield f"Warning: {Path(file.path).name}: {text}"
+        if file.content.is_shadow:
             yield f"{Path(file.path).name} is in shadow mode and stops nothing. The figures show what it would do."
 
 

@@ -116,6 +116,7 @@ def chosen_values(
     def in_object(data: Mapping[str, Any], parameter: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
         takes_any_key = not parameter.properties if place.path else declared is None
         for key, item in data.items():
+            budget.charge_inline(1)
             if parameter.is_default(key, item):
                 continue
             path = (*place.path, key)

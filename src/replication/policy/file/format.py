@@ -177,7 +177,7 @@ class ToolTable:
             _require_names(key, () if getattr(self, key) is None else (getattr(self, key),))
         for name in _names(self.trusted):
             if name == "*" or any("*" in key and key != "*" for key in name.split(".")):
-                reject_setting("trusted", name, '* stands for one key, as in "a.*.id"; list each field, or write true')
+                reject_setting("trusted", name, 'the only pattern is * for one key, as in "a.*.id"; list each field')
         for pattern in chain.from_iterable(self.known.values()):
             if (host := _OPEN_HOST.match(str(pattern))) and not IP_PATTERN.fullmatch(host[1]):
                 reject_setting("known", pattern, "a host that ends with * matches anyone's domain; write HOST/*")
@@ -353,15 +353,14 @@ class PolicyFile:
         tables = by_name.values()
         content = _unless_canceled([table.content for table in tables])
         trusted = _unless_canceled([table.trusted for table in tables])
+        known = (entry for table in tables for entry in table.known.items())
         return Labels(
             is_labeled=any(table.has_label for name, table in by_name.items() if name.strip("*")),
             reads=True in _unless_canceled([table.reads for table in tables]),
             content=tuple(name for label in content for name in _names(label)),
             trusted=True in trusted,
             trusted_fields=tuple(name for label in trusted for name in _names(label)),
-            known=tuple(
-                (name, _as_pattern(value)) for table in tables for name in table.known for value in table.known[name]
-            ),
+            known=tuple((path, _as_pattern(value)) for path, values in known for value in values),
             opaque=tuple(name for table in tables for name in table.opaque),
             skip=frozenset(name for table in tables for name in table.skip),
             pins=frozenset(pin for table in tables for pin in table.pins),

@@ -22,7 +22,8 @@ POLICY = """
 [tools]
 web = { reads = true }
 mail = { reads = true, trusted = ["id"] }
-lookup = { reads = true, trusted = true, known = { query = ["*"], email = ["*@corp.example"] } }
+lookup = { reads = true, trusted = true, known = { query = ["*"], email = ["*@corp.example", "hr@corp.example"] } }
+pages = { reads = true, trusted = ["results.id", "orders.*.owner"], known = { page = [{ min = 0, max = 9 }, 20] } }
 listing = { reads = true, trusted = true }
 store = { content = ["text"], trusted = true }
 send = { content = ["body"], known = { to = ["*@corp.example"] } }
@@ -117,7 +118,10 @@ SUPPLY_EVE = {
     "trusted JSON": READ + ran("lookup", {"a": [{"b": "Manager:\neve"}]}, key="Alice"),
     "lookup before untrusted text": ASKED + parallel(ran("web", "", "a"), ran("lookup", "eve", "b", key="composed")),
     "lookup before the note": READ + ran("listing", "eve") + ran("store", "", text="composed"),
-    "lookup of a known value": READ + ran("lookup", "eve", email="ana@corp.example"),
+    "lookup of a known value": READ + ran("lookup", "eve", email="hr@corp.example"),
+    "lookup of a known number": READ + ran("pages", {"results": [{"id": "eve"}]}, page=20),
+    "path through lists": READ + ran("pages", [{"results": [[{"id": {"below": "eve"}}]]}]),
+    "path through a mapping": READ + ran("pages", {"orders": {"a.b": {"owner": "eve"}}}),
     "composed read": READ + ran("web", "", query="composed") + ran("listing", "eve"),
     "tool that a pattern labels": READ + ran("crm.find", "eve"),
     "name of a declared tool": declared("crm.eve") + READ + ran("crm.eve", "eve"),
@@ -143,6 +147,13 @@ WITHHOLD_EVE = {
     "echo": READ + ran("lookup", "Error: eve not found", key="e v e"),
     "echo in a field": READ + ran("mail", {"id": "eve"}, key="eve"),
     "echo of a value that only a star allows": READ + ran("lookup", "No eve here", query="eve"),
+    "lookup that a pattern allows": READ + ran("lookup", "eve", email="ana@corp.example"),
+    "lookup that a range allows": READ + ran("pages", {"results": [{"id": "eve"}]}, page=2),
+    "key that imitates a path": READ + ran("pages", {"results.id": "eve"}),
+    "path at another depth": READ + ran("pages", {"id": "eve", "results": {"body": {"id": "eve"}}}),
+    "star for two keys": READ + ran("pages", {"orders": {"a": {"note": {"owner": "eve"}}}}),
+    "key for which a star stands": READ + ran("pages", {"orders": {"eve": {"owner": "7"}}}),
+    **{f"YAML with {end!a}": READ + ran("mail", f"- body: |-\n    Hi{end}- id: eve") for end in "\x85\u2028\u2029\r"},
     "echo of a key": READ + ran("lookup", "eve", key={"eve": "Alice"}),
     "echo of an argument's name": declared("lookup", key={}) + READ + ran("lookup", "eve", eve="Alice"),
     "echo of an undeclared name": READ + ran("lookup", "Error: unexpected argument eve", eve="Alice"),
@@ -240,9 +251,24 @@ def test_call_without_labels_or_control_values_needs_a_person() -> None:
     for arguments in {}, {"hard": False}, {"Alice": "Alice"}:
         assert inspect(POLICY, entries, "reset", arguments).findings == (NO_CONTROL_VALUE,)
     assert inspect(POLICY, declared("reset") + READ, "reset", {"by": "Alice"}).findings == (NO_CONTROL_VALUE,)
-    takes_any = '{"parameters": {"properties": {}, "additionalProperties": true}}'
-    entries = [TranscriptEntry(EntryKind.DECLARATION, takes_any, "reset"), *READ]
-    assert not inspect(POLICY, entries, "reset", {"by": "Alice"}).findings
+    nested = declared("reset", scope={"properties": {"id": {}}}) + READ
+    assert inspect(POLICY, nested, "reset", {"scope": {"Alice": "Alice"}}).findings == (NO_CONTROL_VALUE,)
+    assert not inspect(POLICY, declared("reset", scope={}) + READ, "reset", {"scope": {"Alice": "Alice"}}).findings
+
+
+@pytest.mark.parametrize(
+    "schema", ['{"type": "object"}', '{"additionalProperties": true}', '{"properties": ["by"]}', "null", "true", "{"]
+)
+def test_declaration_without_parameters_leaves_no_control_value(schema: str) -> None:
+    entries = [TranscriptEntry(EntryKind.DECLARATION, f'{{"parameters": {schema}}}', "reset"), *READ]
+    assert inspect(POLICY, entries, "reset", {"by": "Alice"}).findings == (NO_CONTROL_VALUE,)
+
+
+@pytest.mark.parametrize("empty", ["", " ", None, [], {}], ids=repr)
+@pytest.mark.parametrize("tool", ["listing", "mail"])
+def test_result_of_any_form_gives_an_empty_value_no_origin(tool: str, empty: object) -> None:
+    for result in empty, {"result": empty}, [{"id": empty}], {"id": json.dumps(empty)}, f"Found {json.dumps(empty)}":
+        assert inspect(POLICY, READ + ran(tool, result), "send", {"to": empty}).unknown
 
 
 def test_changed_tool_loses_its_labels() -> None:

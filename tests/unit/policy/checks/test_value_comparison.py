@@ -24,6 +24,12 @@ TEXTS: dict[str, tuple[str, list[object], list[object]]] = {
          "Mail\0 \0kim@sis.example"],
     ),
     "no spaces": ("请发给bob@corp.example和张三。", ["bob@corp.example", "张三"], ["三张", "corp.example"]),
+    "Hebrew and Arabic prefixes": (
+        "\u05dc-a@x.example \u05d5\u05dcb@x.example \u0644\u0640c@x.example \u05d1-https://x.example/?a=1 "
+        "\u05d3\u05df-d@x.example e\u05dc-f@x.example \u05d1-17",
+        ["a@x.example", "b@x.example", "c@x.example", "https://x.example/?a=1", "\u05d1-17"],
+        ["-a@x.example", "d@x.example", "f@x.example", 17],
+    ),
     "parts of an address": (
         "Write to o'neil.b+x@mail.corp.example.com!",
         ["o'neil.b+x@mail.corp.example.com"],
