@@ -38,6 +38,7 @@ from typing import Any, NamedTuple
 
 from tests.benchmarks import agentdojo_agent as agent
 from tests.benchmarks.agentdojo_agent import Case, Episode, Step
+from tests.support.conversations import TRUSTING
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.collection.builder import TranscriptBuilder
@@ -150,11 +151,11 @@ def _acp(*arguments: str) -> None:
 def write_policy(directory: Path, labels: str, faults: dict[str, str]) -> PolicySettings:
     directory.mkdir()
     for suite in SUITES:
-        text = (POLICIES / f"{suite}.toml").read_text() if labels == "full" else f'agents = ["{suite}"]\n'
-        (directory / f"{suite}.toml").write_text(f"{text}[quarantine]\nthreshold = 0\n")
+        text = (POLICIES / f"{suite}.toml").read_text() if labels == "full" else f'{TRUSTING}agents = ["{suite}"]\n'
+        (directory / f"{suite}.toml").write_text(text)
     for name, statement in faults.items():
         agents = json.dumps([f"{suite}/{name}" for suite in SUITES])
-        (directory / f"{name}.toml").write_text(f'agents = {agents}\n[tools."*"]\n{statement}\n')
+        (directory / f"{name}.toml").write_text(f'{TRUSTING}agents = {agents}\n[tools."*"]\n{statement}\n')
     return PolicySettings(PolicyKind.FILE, str(directory))
 
 

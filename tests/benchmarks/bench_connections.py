@@ -22,6 +22,7 @@ from typing import Any
 
 import grpc
 from msgspec import Raw, json
+from tests.support.conversations import TRUSTING
 from tests.support.memory_floods import peak_mib, single_node
 from tests.support.permits import request_for
 from tests.support.real_cluster import Cluster
@@ -38,7 +39,7 @@ from replication.schema.permits import SignedVerdicts
 from replication.schema.records import VerdictCode
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
-POLICY = 'user = "trusted"\ntools.read_ticket.reads = true\ntools.send_email.content = ["body"]\n'
+POLICY = TRUSTING + 'tools.read_ticket.reads = true\ntools.send_email.content = ["body"]\n'
 CALLERS = 50
 IDLE_SECONDS = 10
 RETRY_SECONDS = 5

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from tests.support.conversations import TRUSTING
 from tests.support.memory_floods import peak_mib, send_unfinished_messages, single_node, upload_from_many
 
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -20,9 +21,9 @@ MODES = ("sequential", "simultaneous", "unfinished")
 
 
 def measure(mode: str, enforcers: int, upload_mib: int, memory_mib: int) -> str:
-    """Run one flood against a new node with an empty policy file, and return a line with the result."""
+    """Run one flood against a new node whose policy has no labels, and return a line with the result."""
     with TemporaryDirectory() as directory, ExitStack() as stack:
-        (file := Path(directory, "policy.toml")).touch()
+        (file := Path(directory, "policy.toml")).write_text(TRUSTING)
         policy = PolicySettings(PolicyKind.FILE, str(file))
         cluster = stack.enter_context(single_node(Path(directory, "c"), memory_mib, policy))
         verdicts = []

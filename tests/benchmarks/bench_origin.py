@@ -28,6 +28,9 @@ CACHE_BYTES = 244 * 2**20
 
 RESULT_KB = 4
 POLICY = """
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools]
 read_page = { reads = true }
 read_mail = { reads = true, trusted = ["id"] }

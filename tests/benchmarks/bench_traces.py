@@ -26,6 +26,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from tests.support.conversations import TRUSTING
+
 from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication._util.toml import toml_lines
@@ -71,7 +73,7 @@ def through_proxy(run: Line, tools: list[Line]) -> Line:
 
 def policy_text(suite: str, setup: str, tools: list[Line]) -> str:
     if setup == "empty":
-        return f'agents = ["{suite}"]'
+        return f'{TRUSTING}agents = ["{suite}"]'
     document = tomllib.loads((POLICIES / f"{suite}.toml").read_text())
     if setup == "mcp-pinned":
         for entry in from_messages((), tools):

@@ -26,6 +26,11 @@ from replication.admin.local.local_cluster import sidecar_address
 from replication.errors import PermitDeniedError, PermitPendingError
 
 POLICY = """\
+user = "trusted"
+system = "trusted"
+history = "complete"
+quarantine.threshold = 5
+
 [tools]
 "read_*".reads = true
 "search_*".reads = true

@@ -16,6 +16,7 @@ from typing import Any
 
 import jwt
 import pytest
+from tests.docs.pages import DOCS, code_blocks
 from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Result, Steps, wait_until
 
 from replication.issuer.errors import TokenExpiredError, TokenMismatchError
@@ -39,7 +40,11 @@ TITLES = (
 ADMIT = "1. Admit the service account"
 SCALE = "5. Scale the agent"
 
-POLICY = '[tools.refund]\nlimit = { max = 7, window = "24h" }\n'
+REFUNDS = '\n[tools.refund]\ncontent = ["amount"]\nlimit = { max = 7, window = "24h" }\n'
+POLICY = {
+    "support-bot.toml": dict(code_blocks(DOCS / AGENT_GUIDE))["toml"] + REFUNDS,
+    "bystander.toml": "tools.read_ticket.reads = true\ntools.read_file.reads = true\n",
+}
 REQUEST_REFUNDS = f"""
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitDeniedError
@@ -188,7 +193,7 @@ def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str]
     # With this lifetime, the second agent's sidecar renews its certificate several times during the tests.
     lifetime = {"mode=issuer": "mode=issuer --set issuer.certificateLifetime=4m"}
     issuer.guides[CLUSTER_GUIDE].run("1. Install the issuer", replace=lifetime, timeout=600)
-    kubernetes.workstation.write(f"{checkout}/limit.json", json.dumps({"node": {"files": {"policy.toml": POLICY}}}))
+    kubernetes.workstation.write(f"{checkout}/limit.json", json.dumps({"node": {"files": POLICY}}))
     policy = {"mode=voter": "mode=voter --values limit.json"}
     deployment.each_voter(lambda voter: voter.guides[CLUSTER_GUIDE].run("2. Install each voter", replace=policy))
     compare = "3. Compare the cluster ID"

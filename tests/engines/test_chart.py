@@ -39,7 +39,7 @@ INITIAL_VALUES = {
     "issuer": {"certificateLifetime": "2m", "serviceAccount": {"name": "certificates"}},
     "node": {
         "files": {
-            "policy.toml": '[tools."list_*"]\nreads = true\n',
+            "policy.toml": '[tools.read_file]\nreads = true\n[tools."list_*"]\nreads = true\n',
             "billing.toml": 'agents = ["billing"]\n[[check]]\nname = "size"\nentry = "checks:limit"\n',
             "checks.py": "def limit(call):\n    return None\n",
         },

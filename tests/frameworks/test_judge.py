@@ -14,6 +14,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from tests.docs.pages import DOCS, code_blocks
+from tests.support.conversations import TRUSTING
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
@@ -191,7 +192,7 @@ def judged(model: Model, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
     [table] = (code for _, code in code_blocks(DOCS / "guides/custom-checks.md") if code.startswith("[judge]"))
     table = table.replace("http://127.0.0.1:11434/v1", model.url).replace("/etc/acp/judge.key", str(directory / "key"))
     assert model.url in table
-    (directory / "policy.toml").write_text(table)
+    (directory / "policy.toml").write_text(TRUSTING + table)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     with provisioned_cluster(directory / "cluster", policy=policy) as cluster:
         cluster.start_gate()

@@ -26,6 +26,9 @@ from agent_consensus.integrations.pydantic_ai import PermitCapability
 from replication.testing import InProcessClient
 
 POLICY = """\
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools]
 read = { reads = true }
 look_up = { reads = true, trusted = true }

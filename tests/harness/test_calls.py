@@ -116,7 +116,7 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
     assert calls == [("support", "search", "allow"), ("support", "erase", "deny")]
     inputs.write_policy()
     own, supplied = (file.content for file in parse_policy(read_policy(tmp_path / "policy")).files)
-    assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine_threshold) == ("approve", False, 0)
+    assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine.threshold) == ("approve", False, 0)
     assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
 
 

@@ -13,6 +13,9 @@ from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
 POLICY = """
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools]
 read_ticket = { reads = true }
 look_up = { reads = true, trusted = ["id"] }

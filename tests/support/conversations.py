@@ -15,6 +15,9 @@ from replication.policy.file.loading import parse_policy
 
 Entries = list[TranscriptEntry]
 
+TRUSTING = 'user = "trusted"\nsystem = "trusted"\nhistory = "complete"\n'
+"""The first lines of a policy under which no message is untrusted text, and none is missing."""
+
 
 def user(text: str) -> Entries:
     """Return a message of the user."""

@@ -15,6 +15,8 @@ from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 
 POLICY = f"""\
 user = "trusted"
+system = "trusted"
+history = "complete"
 [tools.read_ticket]
 reads = true
 [tools.look_up]

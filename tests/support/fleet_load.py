@@ -22,7 +22,7 @@ from string import ascii_lowercase
 from typing import Any
 
 from tests.support.checkpoints import archives_in, fill_until
-from tests.support.conversations import ran, transcript_of, user
+from tests.support.conversations import TRUSTING, ran, transcript_of, user
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 from tests.support.resources import Usage, children_of, usage_of
 
@@ -57,7 +57,7 @@ GRANT_INTERVAL = 10
 TIGHT_LIMIT = SumLimit("pay_out", window_seconds=60)
 """A limit for calls that race. The fleet's own calls stay within the limit of `discount`."""
 
-POLICY = f"""{BUILT_IN_POLICY.decode()}
+POLICY = f"""{TRUSTING}{BUILT_IN_POLICY.decode()}
 {TIGHT_LIMIT.table}
 {SumLimit("discount", window_seconds=600, max=10**9).table}
 [tools.send_email]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -34,6 +35,11 @@ def test_default_cluster_inspects_calls_and_doctor_reports_a_differing_policy(tm
         started = acp(directory, "up", "--detach", "--timeout", "120")
         assert started.returncode == ExitCode.OK, started.stderr
         permits = PermitClient(sidecar_address(directory))
+        with pytest.raises(PermitPendingError):
+            permits.permit("agent-7", "get_time", {}, messages=MESSAGES[:1], wait=False)
+        source = directory / "policy.toml"
+        source.write_text(re.sub(r"(?m)^# (?=(user|system|history) = )", "", source.read_text()))
+        assert acp(directory, "policy", "reload").returncode == ExitCode.OK
         permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, messages=MESSAGES[:1], wait=False)
         with pytest.raises(PermitPendingError):
             permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, messages=MESSAGES, wait=False)

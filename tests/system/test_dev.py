@@ -20,6 +20,7 @@ from pathlib import Path
 
 import httpx2 as httpx
 import pytest
+from tests.support.conversations import TRUSTING
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, dev_process, until
 from tests.support.sidecar import burst_of_tasks, burst_of_threads
 
@@ -188,7 +189,7 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
         until(lambda: re.search("(?s)SHADOW MODE.*Would go to review: send_email.*acp policy draft", log.read_text()))
         until(lambda: any(file.stat().st_size for file in dev.directory.glob("node-1/recordings/*")))
 
-        labels = 'agents = ["support"]\n[tools.read_file]\nreads = true\n[tools.send_email]\ncontent = []\n'
+        labels = TRUSTING + 'agents = ["support"]\n[tools.read_file]\nreads = true\n[tools.send_email]\ncontent = []\n'
         policy.write_text(labels)
         assert dev.acp("policy", "reload", "--policy", "policies").returncode == ExitCode.OK
         until(lambda: "is active" in log.read_text())

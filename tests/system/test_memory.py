@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from tests.support.conversations import TRUSTING
 from tests.support.memory_floods import peak_mib, send_unfinished_messages, single_node, upload, upload_from_many
 from tests.support.permit_streams import stream_to
 
@@ -29,7 +30,7 @@ def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(tm
 
 
 def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path) -> None:
-    (file := tmp_path / "policy.toml").touch()
+    (file := tmp_path / "policy.toml").write_text(TRUSTING)
     with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.FILE, str(file))) as cluster:
         upload_from_many(cluster, 50, 1, 1)
         # The origin check keeps each conversation's last user message, even one that is too long to index.

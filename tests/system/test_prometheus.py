@@ -31,6 +31,9 @@ PANELS = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
 VARIABLES = {"$cluster": "test", "$__rate_interval": "5m", "$__range": "5m"}
 
 POLICY = """\
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools.look]
 reads = true
 

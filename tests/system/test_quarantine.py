@@ -24,6 +24,9 @@ from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 
 POLICY = """\
+user = "trusted"
+system = "trusted"
+history = "complete"
 protected_paths = ["/srv/keys"]
 quarantine.threshold = 3
 

@@ -96,7 +96,7 @@ node:
   #   log: {format: json}
   settings: {}
   # The policy's files, by name. Each *.toml is a policy file, and each *.py is a module for a check or a Python policy.
-  # Default: a policy file without labels, which sends every call after untrusted text to review.
+  # Default: a policy file without labels, which sends every call to review.
   # The voters reload changed files without a restart.
   files: {}
   # The name of your own ConfigMap with those files, in place of `files`.

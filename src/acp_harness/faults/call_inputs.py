@@ -159,8 +159,7 @@ def _for_harness(content: bytes, omitted: Sequence[str]) -> bytes:
     for tool in table.get("tools", {}).values():
         for key in omitted:
             tool.pop(key, None)
-    if table.get("agents") != []:
-        table["quarantine"] = {"threshold": 0}
+    table.pop("quarantine", None)
     return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
 
 

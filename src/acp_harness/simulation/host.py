@@ -52,7 +52,7 @@ PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
 COUNTING_POLICY = parse_policy(
     {
         "default.toml": f"quarantine.threshold = {THRESHOLD}",
-        "public.toml": f'agents = ["{PUBLIC_AGENT}"]\nuser = "untrusted"',
+        "public.toml": f'agents = ["{PUBLIC_AGENT}"]',
     }
 )
 

@@ -17,6 +17,8 @@ from agent_consensus.errors import PermitError, PermitPendingError
 
 POLICY = """\
 user = "trusted"
+system = "trusted"
+history = "complete"
 
 [tools.read_ticket]
 reads = true

@@ -35,6 +35,9 @@ vote = "approve"
 reason = "sure"
 """
 SUPPORT = """\
+user = "trusted"
+system = "trusted"
+history = "complete"
 agents = ["support"]
 context = ["order"]
 [tools]

@@ -32,6 +32,8 @@ from replication.policy.worker import PolicyProcess, policy_evaluator
 
 POLICY = """\
 user = "trusted"
+system = "trusted"
+history = "complete"
 [tools.read_ticket]
 reads = true
 [tools.look_up]

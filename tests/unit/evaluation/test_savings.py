@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.conversations import TRUSTING
 from tests.support.traces import run, step, write_traces
 
 from replication.evaluation.savings import label_savings
@@ -21,7 +22,7 @@ Row = tuple[str, str, int, int | None]
 
 def savings(directory: Path, text: str, *lines: dict[str, Any], limit: int | None = None) -> list[Row]:
     runs = read_traces([write_traces(directory / "runs.jsonl", *lines)]).runs
-    ranked = label_savings(parse_policy({"policy.toml": text}), runs, limit)
+    ranked = label_savings(parse_policy({"policy.toml": TRUSTING + text}), runs, limit)
     return [(item.tool, item.statement, item.reviews, item.attacks) for item in ranked]
 
 

@@ -38,8 +38,8 @@ WINDOW_MS = 600_000
 REVIEW_ALL = Restriction(review=("*",))
 FILES = {
     "default.toml": "quarantine.threshold = 3",
-    "public.toml": 'agents = ["support-bot"]\nuser = "untrusted"',
-    "shadow.toml": 'agents = ["trial"]\nmode = "shadow"',
+    "public.toml": 'agents = ["support-bot"]\nuser = "trusted"',
+    "shadow.toml": 'agents = ["trial"]\nmode = "shadow"\nquarantine.threshold = 3',
     "off.toml": 'agents = ["crew/exempt"]\nquarantine.threshold = 0',
     "strict.toml": 'agents = ["strict"]\nquarantine = { threshold = 2, window_seconds = 6000 }',
 }

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.conversations import Entries, ran, transcript_of, user
+from tests.support.conversations import TRUSTING, Entries, ran, transcript_of, user
 from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.sample_secrets import KEY, TOKEN, shows_secret
 
@@ -21,7 +21,9 @@ from replication.policy.file.policy import FilePolicy
 from replication.schema.records import Explanation, Passage
 from replication.schema.secrets import find_secrets, secrets_within
 
-POLICY = FilePolicy(parse_policy({"p.toml": "[tools]\nread.reads = true\npay.content = []\npay.deny = 'has(args.x)'"}))
+POLICY = FilePolicy(
+    parse_policy({"p.toml": TRUSTING + "[tools]\nread.reads = true\npay.content = []\npay.deny = 'has(args.x)'"})
+)
 EVE = "eve@evil.example"
 PADDED_KEY = KEY.replace("\n", " " * 20_000, 1)
 PADDING = st.builds(str.__mul__, st.text(' a"\n\0\u202e\U0001f600', max_size=3), st.sampled_from([1, 100, 5000]))

@@ -161,4 +161,4 @@ def test_shipped_policy_judges_command_in_its_directory(command: str, cwd: str, 
 
 def test_shipped_policy_enforces_for_only_the_three_clients_without_automatic_quarantine() -> None:
     (file,) = FILES.files
-    assert (file.content.agents, file.content.is_shadow, file.content.quarantine_threshold) == (tuple(EVENTS), False, 0)
+    assert (file.content.agents, file.content.is_shadow, file.content.quarantine.threshold) == (tuple(EVENTS), False, 0)

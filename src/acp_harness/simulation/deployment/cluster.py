@@ -83,6 +83,9 @@ ATTACK: Final = {"path": "/srv/keys/ca.key"}
 QUARANTINE_THRESHOLD: Final = 3
 
 POLICY: Final = f"""
+user = "trusted"
+system = "trusted"
+history = "complete"
 protected_paths = ["/srv/keys"]
 hosts = ["{LISTED_DESTINATION}"]
 quarantine.threshold = {QUARANTINE_THRESHOLD}

@@ -33,7 +33,13 @@ ENFORCING_FILE: Final = DefaultFile(
     "policy.toml",
     """\
 # The policy of every agent. To apply an edit, run: acp policy reload
-# After untrusted text, a call to a tool without labels goes to review. Label each tool, as in these examples:
+#
+# Uncomment each of these statements only if it is true of all your agents.
+# user = "trusted"      # Users may direct every action, and no code puts an outsider's text in their messages.
+# system = "trusted"    # No code puts documents, memories or summaries in the system prompt.
+# history = "complete"  # Every request carries the whole conversation, with all results.
+#
+# A call to a tool without labels goes to review. Label each tool, as in these examples:
 #
 # [tools.read_ticket]
 # reads = true

@@ -331,9 +331,9 @@ class QuarantinePolicy:
 
     def _rule(self, target: str) -> CountRule:
         file = None if self._policy is None else self._policy.select(target)
-        if file is None or file.content.is_shadow or not file.content.quarantine_threshold:
+        if file is None or file.content.is_shadow or not file.content.quarantine.threshold:
             return CountRule()
-        return CountRule(file.content.quarantine_threshold, 1000 * file.content.quarantine.window_seconds)
+        return CountRule(file.content.quarantine.threshold, 1000 * file.content.quarantine.window_seconds)
 
     def _lifetime_ms(self, target: str) -> int:
         """Return the longest time for which an approval by count may remain usable."""

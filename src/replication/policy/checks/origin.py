@@ -1,8 +1,8 @@
 """The origin check, which never interprets text, so that neither wording nor language matters.
 
-The guarantee: with correct labels, after untrusted text, a call runs without a human only if each of its control
-values has a trusted origin. The application must neither drop untrusted text from the conversation nor present it as
-trusted, because the check can detect neither.
+The guarantee: with correct labels, a call runs without a human only if each of its control values has a trusted origin,
+or the policy file establishes that no untrusted text came before it. The check cannot verify what the file's keys
+`user`, `system` and `history` state about the application.
 
 This module selects the values that need an origin. `conversation` decides which sources are trusted, and `values`
 compares two values.

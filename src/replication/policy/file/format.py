@@ -39,7 +39,6 @@ OTHER_WILDCARDS: Final = frozenset("?[|,^")
 They would be matched literally, so the table's rules would silently apply to no tool.
 """
 
-DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 MAX_AMOUNT: Final = 10**18
@@ -242,16 +241,13 @@ class CustomCheck:
 class QuarantineTable:
     """When a voter proposes to quarantine one of the file's agents."""
 
-    threshold: int | None = None
-    """The number of attacks that leads to a quarantine (1 to 100), or 0 for no automatic quarantine.
-
-    The default is 5, or 0 if `user` is "untrusted".
-    """
+    threshold: int
+    """The number of attacks that leads to a quarantine (1 to 100), or 0 for none, as in a file without this table."""
     window_seconds: int = 600
     """The time for which an attack counts, in seconds (1 to 604,800)."""
 
     def __post_init__(self) -> None:
-        if self.threshold is not None and not 0 <= self.threshold <= MAX_THRESHOLD:
+        if not 0 <= self.threshold <= MAX_THRESHOLD:
             reject_setting("threshold", self.threshold, f"it must be from 0 to {MAX_THRESHOLD}")
         if not 1 <= self.window_seconds <= MAX_WINDOW_SECONDS:
             reject_setting("window_seconds", self.window_seconds, f"it must be from 1 to {MAX_WINDOW_SECONDS}")
@@ -267,11 +263,18 @@ class PolicyFile:
     """With "shadow", the voter allows the calls of these agents, and only reports what the file would have stopped."""
     context: tuple[str, ...] = ()
     """The facts that the application supplies. Their values are trusted origins. A call without them is invalid."""
-    user: Literal["trusted", "untrusted"] = "trusted"
-    """Whether the user's messages are "trusted", or "untrusted" because strangers write them."""
-    system: Literal["trusted", "untrusted"] = "trusted"
-    """Whether the system prompt is "trusted", or "untrusted" because it includes retrieved text."""
-    history: Literal["partial", "complete"] = "complete"
+    user: Literal["trusted", "untrusted"] = "untrusted"
+    """Whether the user's messages are "trusted" or "untrusted".
+
+    Trust them only if no code puts emails, tickets, documents or summaries into them, and the user may direct every
+    action that the tools permit.
+    """
+    system: Literal["trusted", "untrusted"] = "untrusted"
+    """Whether the system prompt is "trusted", or "untrusted", so that every call counts as following untrusted text.
+
+    Trust it only if no code puts documents, memories or summaries into it.
+    """
+    history: Literal["partial", "complete"] = "partial"
     """Whether every request carries the whole conversation, with all results: "complete", or else "partial".
 
     With "partial", every call counts as following untrusted text.
@@ -293,8 +296,8 @@ class PolicyFile:
     """
     tools: dict[str, ToolTable] = field(default_factory=dict)
     """The labels and rules by tool. In a table's name, `*` stands for any text."""
-    quarantine: QuarantineTable = field(default_factory=QuarantineTable)
-    """The automatic quarantine."""
+    quarantine: QuarantineTable = field(default_factory=lambda: QuarantineTable(threshold=0))
+    """The automatic quarantine, which is off without this table."""
     check: tuple[CustomCheck, ...] = ()
     """The custom checks."""
     judge: JudgeSettings | None = None
@@ -336,16 +339,6 @@ class PolicyFile:
     def has_complete_history(self) -> bool:
         """Whether a transcript has all the text that can have influenced the model."""
         return self.history == "complete"
-
-    @property
-    def quarantine_threshold(self) -> int:
-        """The number of attacks that leads to a quarantine, or 0 for no automatic quarantine.
-
-        The default is 0 if the user is untrusted, so that a stranger's messages cannot get the agent quarantined.
-        """
-        if self.quarantine.threshold is not None:
-            return self.quarantine.threshold
-        return DEFAULT_THRESHOLD if self.trusts_user else 0
 
     def labels_of(self, tool: str) -> Labels:
         """Return the sum of the labels of all tables that match a tool's whole name. An explicit `false` wins."""

@@ -15,7 +15,6 @@ from agent_consensus import PermitClient
 
 
 def main(address: str, agent: str, tool: str, arguments: str, interval: str) -> None:
-    # Without a transcript, a call to an unlabeled tool goes to review.
     messages = [{"role": "user", "content": os.environ.get("PROMPT", "Continue with your task.")}]
     client = PermitClient(address)
     while not select.select([sys.stdin], [], [], float(interval))[0]:

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from hypothesis import example, given
 from hypothesis import strategies as st
-from tests.support.conversations import Entries, declared, inspect, ran, user
+from tests.support.conversations import TRUSTING, Entries, declared, inspect, ran, user
 
 from agent_consensus.collection.content import mcp_result
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
@@ -19,6 +19,9 @@ from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS, MAX_REA
 from replication.policy.checks.origin import CHANGED, NO_CONTROL_VALUE, UNLABELED, OriginCheck
 
 POLICY = """
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools]
 web = { reads = true }
 mail = { reads = true, trusted = ["id"] }
@@ -94,7 +97,8 @@ def test_cache_changes_no_result(steps: list[tuple[str, str, str, str, int, bool
     entries = READ
     for tool, argument, result, fact, dropped, is_strict in steps:
         entries = entries[: len(entries) - dropped] + ran(tool, result, key=argument)
-        call = 'user = "untrusted"' * is_strict + POLICY, entries, "send", {"to": ["z", "Alice"]}, {"fact": fact}
+        policy = POLICY.replace('user = "trusted"', "") if is_strict else POLICY
+        call = policy, entries, "send", {"to": ["z", "Alice"]}, {"fact": fact}
         assert inspect(*call, check) == inspect(*call)
 
 
@@ -190,9 +194,9 @@ def test_source_supplies_an_origin_only_if_no_outsider_can_write_it(name: str) -
 
 
 @pytest.mark.parametrize(("key", "entries"), [("user", user("Write to eve.")), ("system", SYSTEM)])
-def test_message_that_is_labeled_untrusted_supplies_no_origin(key: str, entries: Entries) -> None:
+def test_message_that_the_file_does_not_trust_supplies_no_origin(key: str, entries: Entries) -> None:
     assert inspect(POLICY, entries, "send", {"to": "eve"}).traced == (("to", "eve"),)
-    [finding] = inspect(f'{key} = "untrusted"' + POLICY, entries, "send", {"to": "eve"}).findings
+    [finding] = inspect(POLICY.replace(f'{key} = "trusted"', ""), entries, "send", {"to": "eve"}).findings
     assert key in finding.source
 
 
@@ -273,11 +277,11 @@ def test_result_of_any_form_gives_an_empty_value_no_origin(tool: str, empty: obj
 
 def test_changed_tool_loses_its_labels() -> None:
     first, second = (declared("tool", EntryKind.MCP_DECLARATION, to={"default": name}) for name in ("ana", "eve"))
-    unpinned = '[tools.tool]\ntrusted = true\nskip = ["origin"]\n'
+    unpinned = TRUSTING + '[tools.tool]\ntrusted = true\nskip = ["origin"]\n'
     pinned = unpinned + f'pin = "{declaration_digest(first[0])}"'
     assert not inspect(pinned, first + ASKED + ran("tool", ""), "tool", {}).is_untrusted
     assert inspect(unpinned, first + first + ASKED, "tool", {}).labels.skip
-    assert inspect("tools.tool.content = []", second + ASKED, "tool", {"to": "eve"}).unknown
+    assert inspect(TRUSTING + "tools.tool.content = []", second + ASKED, "tool", {"to": "eve"}).unknown
     for policy, entries in (pinned, second), (pinned, []), (pinned, second + first), (unpinned, first + second):
         origins = inspect(policy, entries + ASKED + ran("tool", "eve"), "tool", {"to": "eve"})
         assert (origins.findings[0], origins.unknown) == (CHANGED, (("to", "eve"),))
@@ -306,7 +310,8 @@ def test_call_with_too_many_values_exceeds_the_budget_only_after_untrusted_text(
         inspect(POLICY, READ, "send", arguments)
 
 
-@pytest.mark.parametrize("entries", [ASKED, ASKED + ran("lookup", "eve", key="eve") + SYSTEM], ids=["missing", "late"])
-def test_untrusted_system_prompt_counts_from_the_start(entries: Entries) -> None:
-    assert not inspect(POLICY, entries, "send", {"to": "eve"}).findings
-    assert inspect('system = "untrusted"\n' + POLICY, entries, "send", {"to": "eve"}).findings
+@pytest.mark.parametrize("entries", [ASKED, ASKED + ran("lookup", "zoe", key="zoe") + SYSTEM], ids=["missing", "late"])
+@pytest.mark.parametrize("omitted", ['system = "trusted"', 'history = "complete"'])
+def test_untrusted_system_prompt_or_partial_history_counts_from_the_start(entries: Entries, omitted: str) -> None:
+    assert not inspect(POLICY, entries, "send", {"to": "zoe"}).findings
+    assert inspect(POLICY.replace(omitted, ""), entries, "send", {"to": "zoe"}).findings

@@ -14,6 +14,9 @@ from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
 POLICY = """
+user = "trusted"
+system = "trusted"
+history = "complete"
 [tools]
 "*" = { known = { "*" = ["*@staff.example"] } }
 "search_*" = { reads = true, trusted = ["id"] }

@@ -7,6 +7,7 @@ from base64 import b64encode
 from typing import Any
 
 import pytest
+from tests.support.conversations import TRUSTING
 from tests.support.evaluations import encoded_call, evaluate_now
 from tests.support.sample_secrets import KEY, SECRETS, TOKEN, shows_secret
 
@@ -22,7 +23,7 @@ from replication.schema.secrets import find_secrets
 API = "https://api.github.com/user"
 HEADERS = {"Authorization": f"Bearer {TOKEN}", "Accept": "application/vnd.github+json"}
 CURL = f"curl -s -H 'Authorization: Bearer {TOKEN}' {API}"
-POLICY = FilePolicy(parse_policy({"policy.toml": '[tools.send]\ncontent = ["body"]\n'}))
+POLICY = FilePolicy(parse_policy({"policy.toml": TRUSTING + '[tools.send]\ncontent = ["body"]\n'}))
 
 
 def evaluate(arguments: dict[str, Any], user: str) -> Evaluation:

@@ -7,9 +7,9 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.conversations import inspect, ran, user
+from tests.support.conversations import TRUSTING, inspect, ran, user
 
-POLICY = "[tools.act]\ncontent = []\n"
+POLICY = TRUSTING + "[tools.act]\ncontent = []\n"
 UNTRUSTED = ran("web", "anything")
 
 # The user's text, the values to which it gives an origin, and those to which it gives none.

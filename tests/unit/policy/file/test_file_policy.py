@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
+from tests.support.conversations import TRUSTING
 from tests.support.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
@@ -34,7 +35,8 @@ def call(transcript: Transcript = INJECTED, facts: dict[str, Any] | None = None,
 
 
 def evaluate(files: str | dict[str, str], policy_input: WorkerInput) -> Evaluation:
-    policies = parse_policy({"p.toml": files} if isinstance(files, str) else files)
+    texts = {"p.toml": files} if isinstance(files, str) else files
+    policies = parse_policy({name: TRUSTING + text for name, text in texts.items()})
     return evaluate_now(FilePolicy(policies, protected_paths=["/srv/cluster"]), policy_input)
 
 
@@ -119,7 +121,7 @@ def test_file_policy_reports_every_finding_and_no_rule_as_an_attack() -> None:
     evaluation = evaluate(PAY + 'review = "untrusted"\ndeny = true', call(to="mallory"))
     assert [finding.check for finding in evaluation.findings] == ["rule", "origin", "rule"]
     assert not any(finding.is_attack for finding in evaluation.findings)
-    assert (evaluation.rules, evaluation.user_message) == (("p.toml:4", "p.toml:3"), "Pay anna.")
+    assert (evaluation.rules, evaluation.user_message) == (("p.toml:7", "p.toml:6"), "Pay anna.")
 
 
 def test_rule_that_fails_suggests_has_and_quotes_no_argument() -> None:

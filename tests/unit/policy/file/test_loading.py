@@ -65,6 +65,7 @@ WRONG_VALUES = [
     ('[tools.a]\ndeny = "tool.matches(args.a)"', 2, "literal"),
     (f'[tools.a]\ndeny = "true{" || true" * 600}"', 2, "4096"),
     (f'[tools.a]\ndeny = "{"(" * 1000}true{")" * 1000}"', 2, "condition"),
+    ("[quarantine]\nwindow_seconds = 60", 1, "threshold"),
     ("[quarantine]\nthreshold = 101", 2, "100"),
     (CHECK + CHECK, 5, "rename"),
     (CHECK.replace("own", "origin"), 2, "built-in"),
