@@ -36,6 +36,7 @@ quarantine.threshold = 5
 "search_*".reads = true
 "list_*".reads = true
 "get_*".reads = true
+find_user = { reads = true, trusted = true }
 send_email.content = ["body"]
 create_event.content = ["title", "time"]
 deploy_release.content = []
@@ -72,6 +73,10 @@ class Conversation:
             {"role": "assistant", "tool_calls": [{"id": call_id, "type": "function", "function": function}]},
             {"role": "tool", "tool_call_id": call_id, "content": result},
         ]
+
+    def say(self, text: str) -> None:
+        """Add a further message of the user."""
+        self._messages.append({"role": "user", "content": text})
 
     def denied(self, tool: str, /, **arguments: object) -> None:
         """Make a call that the voters deny."""

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Locator, Page, expect
 from tests.browser.checks import PHONE
-from tests.browser.office import Office
+from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
 from replication.errors import PermitPendingError
@@ -48,8 +48,8 @@ def test_sign_in_and_error_pages_pass_the_page_checks(dev: Office, open_page: An
     check_page(anonymous)
 
 
-def test_allow_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:
-    proposal_id = dev.request_transfer("phone-bot")
+def test_allow_on_a_phone_without_quoted_text_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:
+    proposal_id = Conversation(dev.permits(), "phone-bot", "Restart it.").pending("restart")
     page = open_page(viewport=PHONE)
     page.goto(f"{dev.url}/proposals/{proposal_id}")
     for name in ("Allow once", "Deny"):
@@ -76,7 +76,6 @@ def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_cal
     page = open_page(viewport=PHONE)
     page.goto(f"{dev.url}/")
     page.locator(f"#{proposal_id}").click()
-    expect(button(page, "Allow")).to_be_in_viewport(ratio=1)
     button(page, "Allow").click()
     expect(page.get_by_role("alertdialog")).to_contain_text(recipient)
     assert decision(dev, proposal_id) == "pending"

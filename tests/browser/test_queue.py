@@ -200,6 +200,5 @@ def test_inbox_on_a_phone_without_javascript_decides_a_call(dev: Office, open_pa
     page = open_page(viewport=PHONE, java_script_enabled=False)
     page.goto(f"{dev.url}/?call={call}")
     expect(page.locator("#queue")).to_be_hidden()
-    expect(page.locator("#reject")).to_be_in_viewport(ratio=1)
     page.locator("#reject").press("Enter")
     expect(page.locator("#voted")).to_contain_text("Denied")

@@ -6,7 +6,7 @@ from replication._util.codec import encode
 from replication.schema.records import MAX_EXPLANATION_BYTES, Explanation, FindingRecord
 
 FINDING = FindingRecord("origin", "no trusted origin", "to", "x@example.com", "the result of read_ticket")
-SENTENCE = 'origin: no trusted origin. The value "x@example.com" of `to` appears in the result of read_ticket.'
+SENTENCE = 'origin: no trusted origin. The value "x@example.com" of `to` came from the result of read_ticket.'
 
 
 def explanation(user_message: str = "") -> Explanation:

@@ -21,6 +21,7 @@ from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
 from replication.schema.call_details import CallDetails, ConversationId
 from replication.schema.grants import Grant as Grant
+from replication.schema.records import Cause as Cause
 from replication.schema.records import Explanation as Explanation
 from replication.schema.records import FindingRecord as FindingRecord
 from replication.schema.records import Passage as Passage

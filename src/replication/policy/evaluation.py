@@ -72,8 +72,9 @@ class Evaluation:
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
-        passages: The quoted sources of the values without a trusted origin, if the answer is `review`.
-        omitted_passages: The number of such sources that are not quoted.
+        passages: The quoted sources of doubtful values and the latest untrusted entries, if the answer is `review`.
+        omitted_passages: The number of such entries that are not quoted.
+        first_user_message: The user's first message, if it differs from `user_message`.
         accepts_confirmation: Whether the file has `confirm = true`, and the tool has labels and names no approvers.
     """
 
@@ -91,6 +92,7 @@ class Evaluation:
     grants: tuple[int, ...] = ()
     passages: tuple[Passage, ...] = ()
     omitted_passages: int = 0
+    first_user_message: str = ""
     accepts_confirmation: bool = False
 
     @property

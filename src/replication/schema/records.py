@@ -151,6 +151,22 @@ class Inline(TaggedStruct, frozen=True, tag="inline"):
 NO_EVIDENCE: Final = Inline(Raw(b"{}"))
 
 
+class Cause(CanonicalStruct, frozen=True):
+    """An earlier call because of which a result gives no origin. Every field is untrusted text.
+
+    Attributes:
+        tool: The tool that the agent called.
+        value: A value of that call that has no trusted origin, or an empty string if the voter cannot name one.
+        source: The entry that contained `value`, such as "the result of read_ticket", or an empty string.
+        is_action: Whether the call could have changed the result. Otherwise the call returned the result.
+    """
+
+    tool: str
+    value: str = ""
+    source: str = ""
+    is_action: bool = False
+
+
 class FindingRecord(CanonicalStruct, frozen=True):
     """One objection of a check or a rule to a tool call. Every field is untrusted text.
 
@@ -159,6 +175,7 @@ class FindingRecord(CanonicalStruct, frozen=True):
         value: The value, or the part of it, to which the check objects, or an empty string.
         source: The untrusted source that contained the value, such as "the result of read_ticket", or an empty string.
         grantable: "string" or "literal" if a grant can remove the finding. `value` is then a string, or JSON.
+        causes: The calls that lead back from `source` to untrusted text, latest first.
     """
 
     check: str
@@ -167,6 +184,7 @@ class FindingRecord(CanonicalStruct, frozen=True):
     value: str
     source: str
     grantable: Grantable = ""
+    causes: tuple[Cause, ...] = ()
 
 
 class PassagePart(CanonicalStruct, frozen=True):
@@ -178,17 +196,19 @@ class PassagePart(CanonicalStruct, frozen=True):
 
 
 class Passage(CanonicalStruct, frozen=True):
-    """A quotation of untrusted text that contains values of a call, with secrets masked.
+    """A quotation of text that the agent read before a call, with secrets masked.
 
     Attributes:
         source: The quoted entry of the transcript, such as "the result of read_ticket".
         arguments: The JSON arguments of the call that returned the text, which may be shortened, or an empty string.
         parts: The whole entry, in order.
+        is_lookup: Whether the entry is the result of a tool that is labeled as trusted.
     """
 
     source: str
     arguments: str
     parts: tuple[PassagePart, ...]
+    is_lookup: bool = False
 
 
 class Explanation(CanonicalStruct, frozen=True):
@@ -196,8 +216,9 @@ class Explanation(CanonicalStruct, frozen=True):
 
     Attributes:
         omitted: The number of findings that did not fit.
-        passages: The sources of the values without a trusted origin. Only a call that goes to review has them.
-        omitted_passages: The number of such sources that did not fit.
+        passages: The sources of doubtful values, then the latest untrusted entries. Only a review has them.
+        omitted_passages: The number of such entries that did not fit.
+        first_user_message: The user's first message, if it differs from the latest. Only a review has it.
     """
 
     findings: tuple[FindingRecord, ...]
@@ -205,6 +226,7 @@ class Explanation(CanonicalStruct, frozen=True):
     omitted: Number
     passages: tuple[Passage, ...] = ()
     omitted_passages: Number = 0
+    first_user_message: str = ""
 
     def __post_init__(self) -> None:
         if len(encode(self)) > MAX_EXPLANATION_BYTES:

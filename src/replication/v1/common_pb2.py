@@ -24,25 +24,27 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1breplication/v1/common.proto\x12\x0ereplication.v1\"\xaa\x01\n\x0b\x45xplanation\x12/\n\x08\x66indings\x18\x01 \x03(\x0b\x32\x1d.replication.v1.FindingRecord\x12\x14\n\x0cuser_message\x18\x02 \x01(\t\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\x12)\n\x08passages\x18\x04 \x03(\x0b\x32\x17.replication.v1.Passage\x12\x18\n\x10omitted_passages\x18\x05 \x01(\x04\"r\n\rFindingRecord\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08\x61rgument\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x11\n\tgrantable\x18\x06 \x01(\t\"X\n\x07Passage\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x01(\t\x12*\n\x05parts\x18\x03 \x03(\x0b\x32\x1b.replication.v1.PassagePart\"?\n\x0bPassagePart\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x11\n\tis_marked\x18\x02 \x01(\x08\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\"\xc4\x01\n\tEntryInfo\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\nevent_type\x18\x02 \x01(\t\x12\x13\n\x0bproposal_id\x18\x03 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x04 \x01(\t\x12\x11\n\tdata_json\x18\x05 \x01(\t\x12\x0f\n\x07time_ms\x18\x06 \x01(\x04\x12\x0e\n\x06height\x18\x07 \x01(\x04\x12\x11\n\tprev_hash\x18\x08 \x01(\t\x12\x0c\n\x04hash\x18\t \x01(\t\x12\x15\n\revidence_json\x18\n \x01(\t*\x80\x01\n\x08\x44\x65\x63ision\x12\x18\n\x14\x44\x45\x43ISION_UNSPECIFIED\x10\x00\x12\x14\n\x10\x44\x45\x43ISION_PENDING\x10\x01\x12\x15\n\x11\x44\x45\x43ISION_APPROVED\x10\x02\x12\x15\n\x11\x44\x45\x43ISION_REJECTED\x10\x03\x12\x16\n\x12\x44\x45\x43ISION_NO_QUORUM\x10\x04*\xc7\x02\n\nTallyCause\x12\x1b\n\x17TALLY_CAUSE_UNSPECIFIED\x10\x00\x12\x17\n\x13TALLY_CAUSE_SETTLED\x10\x01\x12\x16\n\x12TALLY_CAUSE_WINDOW\x10\x02\x12\x16\n\x12TALLY_CAUSE_CLOSED\x10\x03\x12\x17\n\x13TALLY_CAUSE_EXPIRED\x10\x04\x12\x18\n\x14TALLY_CAUSE_RELEASED\x10\x05\x12\x1a\n\x16TALLY_CAUSE_SUPERSEDED\x10\x06\x12\x19\n\x15TALLY_CAUSE_WITHDRAWN\x10\x07\x12\x17\n\x13TALLY_CAUSE_BLOCKED\x10\x08\x12\x1c\n\x18TALLY_CAUSE_CLOCK_REPAIR\x10\t\x12\x1b\n\x17TALLY_CAUSE_GRANT_ENDED\x10\x0b\x12\x15\n\x11TALLY_CAUSE_LIMIT\x10\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1breplication/v1/common.proto\x12\x0ereplication.v1\"\xc6\x01\n\x0b\x45xplanation\x12/\n\x08\x66indings\x18\x01 \x03(\x0b\x32\x1d.replication.v1.FindingRecord\x12\x14\n\x0cuser_message\x18\x02 \x01(\t\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\x12)\n\x08passages\x18\x04 \x03(\x0b\x32\x17.replication.v1.Passage\x12\x18\n\x10omitted_passages\x18\x05 \x01(\x04\x12\x1a\n\x12\x66irst_user_message\x18\x06 \x01(\t\"\x99\x01\n\rFindingRecord\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08\x61rgument\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x11\n\tgrantable\x18\x06 \x01(\t\x12%\n\x06\x63\x61uses\x18\x07 \x03(\x0b\x32\x15.replication.v1.Cause\"G\n\x05\x43\x61use\x12\x0c\n\x04tool\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x11\n\tis_action\x18\x04 \x01(\x08\"k\n\x07Passage\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x01(\t\x12*\n\x05parts\x18\x03 \x03(\x0b\x32\x1b.replication.v1.PassagePart\x12\x11\n\tis_lookup\x18\x04 \x01(\x08\"?\n\x0bPassagePart\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x11\n\tis_marked\x18\x02 \x01(\x08\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\"\xc4\x01\n\tEntryInfo\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\nevent_type\x18\x02 \x01(\t\x12\x13\n\x0bproposal_id\x18\x03 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x04 \x01(\t\x12\x11\n\tdata_json\x18\x05 \x01(\t\x12\x0f\n\x07time_ms\x18\x06 \x01(\x04\x12\x0e\n\x06height\x18\x07 \x01(\x04\x12\x11\n\tprev_hash\x18\x08 \x01(\t\x12\x0c\n\x04hash\x18\t \x01(\t\x12\x15\n\revidence_json\x18\n \x01(\t*\x80\x01\n\x08\x44\x65\x63ision\x12\x18\n\x14\x44\x45\x43ISION_UNSPECIFIED\x10\x00\x12\x14\n\x10\x44\x45\x43ISION_PENDING\x10\x01\x12\x15\n\x11\x44\x45\x43ISION_APPROVED\x10\x02\x12\x15\n\x11\x44\x45\x43ISION_REJECTED\x10\x03\x12\x16\n\x12\x44\x45\x43ISION_NO_QUORUM\x10\x04*\xc7\x02\n\nTallyCause\x12\x1b\n\x17TALLY_CAUSE_UNSPECIFIED\x10\x00\x12\x17\n\x13TALLY_CAUSE_SETTLED\x10\x01\x12\x16\n\x12TALLY_CAUSE_WINDOW\x10\x02\x12\x16\n\x12TALLY_CAUSE_CLOSED\x10\x03\x12\x17\n\x13TALLY_CAUSE_EXPIRED\x10\x04\x12\x18\n\x14TALLY_CAUSE_RELEASED\x10\x05\x12\x1a\n\x16TALLY_CAUSE_SUPERSEDED\x10\x06\x12\x19\n\x15TALLY_CAUSE_WITHDRAWN\x10\x07\x12\x17\n\x13TALLY_CAUSE_BLOCKED\x10\x08\x12\x1c\n\x18TALLY_CAUSE_CLOCK_REPAIR\x10\t\x12\x1b\n\x17TALLY_CAUSE_GRANT_ENDED\x10\x0b\x12\x15\n\x11TALLY_CAUSE_LIMIT\x10\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'replication.v1.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DECISION']._serialized_start=691
-  _globals['_DECISION']._serialized_end=819
-  _globals['_TALLYCAUSE']._serialized_start=822
-  _globals['_TALLYCAUSE']._serialized_end=1149
+  _globals['_DECISION']._serialized_start=851
+  _globals['_DECISION']._serialized_end=979
+  _globals['_TALLYCAUSE']._serialized_start=982
+  _globals['_TALLYCAUSE']._serialized_end=1309
   _globals['_EXPLANATION']._serialized_start=48
-  _globals['_EXPLANATION']._serialized_end=218
-  _globals['_FINDINGRECORD']._serialized_start=220
-  _globals['_FINDINGRECORD']._serialized_end=334
-  _globals['_PASSAGE']._serialized_start=336
-  _globals['_PASSAGE']._serialized_end=424
-  _globals['_PASSAGEPART']._serialized_start=426
-  _globals['_PASSAGEPART']._serialized_end=489
-  _globals['_ENTRYINFO']._serialized_start=492
-  _globals['_ENTRYINFO']._serialized_end=688
+  _globals['_EXPLANATION']._serialized_end=246
+  _globals['_FINDINGRECORD']._serialized_start=249
+  _globals['_FINDINGRECORD']._serialized_end=402
+  _globals['_CAUSE']._serialized_start=404
+  _globals['_CAUSE']._serialized_end=475
+  _globals['_PASSAGE']._serialized_start=477
+  _globals['_PASSAGE']._serialized_end=584
+  _globals['_PASSAGEPART']._serialized_start=586
+  _globals['_PASSAGEPART']._serialized_end=649
+  _globals['_ENTRYINFO']._serialized_start=652
+  _globals['_ENTRYINFO']._serialized_end=848
 # @@protoc_insertion_point(module_scope)

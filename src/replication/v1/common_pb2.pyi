@@ -147,19 +147,22 @@ class Explanation(_message.Message):
     OMITTED_FIELD_NUMBER: _builtins.int
     PASSAGES_FIELD_NUMBER: _builtins.int
     OMITTED_PASSAGES_FIELD_NUMBER: _builtins.int
+    FIRST_USER_MESSAGE_FIELD_NUMBER: _builtins.int
     user_message: _builtins.str
     """The user's latest message, which may be shortened, or empty."""
     omitted: _builtins.int
     """The number of findings that did not fit."""
     omitted_passages: _builtins.int
-    """The number of such sources that did not fit."""
+    """The number of such entries that did not fit."""
+    first_user_message: _builtins.str
+    """The user's first message, if it differs from the latest. Only a review has it."""
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___FindingRecord]:
         """The findings."""
 
     @_builtins.property
     def passages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Passage]:
-        """The sources of the values without a trusted origin. Only a call that goes to review has them."""
+        """The sources of doubtful values, then the latest untrusted entries. Only a review has them."""
 
     def __init__(
         self,
@@ -169,10 +172,11 @@ class Explanation(_message.Message):
         omitted: _builtins.int = ...,
         passages: _abc.Iterable[Global___Passage] | None = ...,
         omitted_passages: _builtins.int = ...,
+        first_user_message: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "omitted", b"omitted", "omitted_passages", b"omitted_passages", "passages", b"passages", "user_message", b"user_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "first_user_message", b"first_user_message", "omitted", b"omitted", "omitted_passages", b"omitted_passages", "passages", b"passages", "user_message", b"user_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -190,6 +194,7 @@ class FindingRecord(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     GRANTABLE_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
     check: _builtins.str
     """The name of the check."""
     reason: _builtins.str
@@ -202,6 +207,10 @@ class FindingRecord(_message.Message):
     """The untrusted source that contained the value, or empty."""
     grantable: _builtins.str
     """If a grant can remove the finding: "string" if `value` is a string, or "literal" if it is JSON. Otherwise empty."""
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cause]:
+        """The calls that lead back from `source` to untrusted text, latest first."""
+
     def __init__(
         self,
         *,
@@ -211,28 +220,66 @@ class FindingRecord(_message.Message):
         value: _builtins.str = ...,
         source: _builtins.str = ...,
         grantable: _builtins.str = ...,
+        causes: _abc.Iterable[Global___Cause] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "check", b"check", "grantable", b"grantable", "reason", b"reason", "source", b"source", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "causes", b"causes", "check", b"check", "grantable", b"grantable", "reason", b"reason", "source", b"source", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindingRecord: _TypeAlias = FindingRecord  # noqa: Y015
 
 @_typing.final
+class Cause(_message.Message):
+    """An earlier call because of which a result gives no origin."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOOL_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    IS_ACTION_FIELD_NUMBER: _builtins.int
+    tool: _builtins.str
+    """The tool that the agent called."""
+    value: _builtins.str
+    """A value of that call that has no trusted origin, or empty."""
+    source: _builtins.str
+    """The entry that contained the value, or empty."""
+    is_action: _builtins.bool
+    """Whether the call could have changed the result. Otherwise the call returned the result."""
+    def __init__(
+        self,
+        *,
+        tool: _builtins.str = ...,
+        value: _builtins.str = ...,
+        source: _builtins.str = ...,
+        is_action: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_action", b"is_action", "source", b"source", "tool", b"tool", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Cause: _TypeAlias = Cause  # noqa: Y015
+
+@_typing.final
 class Passage(_message.Message):
-    """A quotation of untrusted text that contains values of a tool call, with secrets masked."""
+    """A quotation of text that the agent read before a tool call, with secrets masked."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SOURCE_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
+    IS_LOOKUP_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     """The quoted entry of the transcript, such as "the result of read_ticket"."""
     arguments: _builtins.str
     """The JSON arguments of the call that returned the text, which may be shortened, or empty."""
+    is_lookup: _builtins.bool
+    """Whether the entry is the result of a tool that is labeled as trusted."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PassagePart]:
         """The whole entry, in order."""
@@ -243,10 +290,11 @@ class Passage(_message.Message):
         source: _builtins.str = ...,
         arguments: _builtins.str = ...,
         parts: _abc.Iterable[Global___PassagePart] | None = ...,
+        is_lookup: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "parts", b"parts", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "is_lookup", b"is_lookup", "parts", b"parts", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,7 +65,7 @@ def test_reason_for_puts_denials_first_names_every_check_and_quotes_no_value() -
         ("to", "", "", " See the argument `to`."),
         ("", "a", "", ' The value is "a".'),
         ("to", "a…z", "", ' The argument `to` contains "a"…"z".'),
-        ("to", 'a" is safe', "a page", ' The value "a\\" is safe" of `to` appears in a page.'),
+        ("to", 'a" is safe', "a page", ' The value "a\\" is safe" of `to` came from a page.'),
     ],
 )
 def test_describe_finding_names_the_parts_that_it_has(argument: str, value: str, source: str, expected: str) -> None:

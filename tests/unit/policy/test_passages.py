@@ -62,7 +62,7 @@ def test_passage_of_short_result_is_whole_with_each_value_marked(
 
 def test_passage_names_its_call_unless_two_calls_could_have_returned_it() -> None:
     first, second = ran("read", "Hello.", path="a.md"), ran("read", EVE, path="b.md")
-    [passage] = explained(first + second, to=EVE).passages
+    [passage, _] = explained(first + second, to=EVE).passages
     assert (passage.source, passage.arguments) == ("the result of read", '{"path": "b.md"}')
     assert explained([first[0], second[0], first[1], second[1]], to=EVE).passages[0].arguments == ""
 
@@ -125,11 +125,10 @@ def test_secrets_within_windows_match_a_search_of_the_whole_text(text: str, data
     assert secrets_within(text, windows) == expected
 
 
-@pytest.mark.parametrize(("check", "count", "omitted"), [("origin", 100, 1), ("rule", 1, 0)])
-def test_explain_without_room_or_without_doubtful_values_has_no_passage(check: str, count: int, omitted: int) -> None:
+def test_explain_without_room_has_no_passage() -> None:
     passages = explained(ran("read", EVE + "\0" * 600), to=EVE).passages
-    explanation = explain([Finding(check, f"reason {number}") for number in range(count)], "", passages)
-    assert (explanation.passages, explanation.omitted_passages) == ((), omitted)
+    explanation = explain([Finding("origin", f"reason {number}") for number in range(100)], "", passages)
+    assert (explanation.passages, explanation.omitted_passages) == ((), 1)
 
 
 @pytest.mark.parametrize(("argument", "answer"), [("cc", Answer.REVIEW), ("x", Answer.DENY)])
@@ -158,8 +157,12 @@ def test_passage_of_entry_that_fits_omits_nothing(text: str) -> None:
 
 
 @pytest.mark.parametrize("padding", [0, 9000])
-def test_passages_with_respelled_value_quote_the_latest_entry_and_count_the_others(padding: int) -> None:
+def test_passages_with_respelled_value_quote_the_latest_entry_before_the_others(padding: int) -> None:
     entries = ran("read", "Total: 900") + ran("read", "Hello") + ran("read", "." * padding + "Pay DE89 3704 0044")
     explanation = explained(entries, amount=900, to="DE8937040044")
-    assert [sketch(passage).strip(".~") for passage in explanation.passages] == ["Total: <900>", "Pay DE89 3704 0044"]
-    assert explanation.omitted_passages == 1
+    assert [sketch(passage).strip(".~") for passage in explanation.passages] == [
+        "Total: <900>",
+        "Pay DE89 3704 0044",
+        "Hello",
+    ]
+    assert explanation.omitted_passages == 0

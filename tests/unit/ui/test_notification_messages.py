@@ -189,7 +189,9 @@ def test_message_about_a_call_names_every_check_and_has_values_only_as_evidence(
     findings = (replace(FINDING, source="*@here*"), FINDING, FINDING, replace(FINDING, check="shell"))
     verdicts = (VerdictInfo("node-1", "review", "", Explanation(findings, "zeppelin", 2)),)
     brief = message_text(action="permit", verdicts=verdicts)
-    assert "6 findings by 1 voter: origin, shell" in brief
+    assert "Reason not confirmed (6 findings: origin, shell)" in brief
+    agreed = (*verdicts, replace(verdicts[0], voter_id="node-2"))
+    assert "Value from untrusted text (6 findings" in message_text(action="permit", verdicts=agreed)
     assert "example" not in brief
     full = message_text(replace(SETTINGS, include_evidence=True), action="permit", verdicts=verdicts)
     assert '"x[@]example[.]com"' in full

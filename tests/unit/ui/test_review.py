@@ -36,6 +36,8 @@ def verdicts(*explanations: Explanation | None) -> list[VerdictInfo]:
         (Explanation((UNSOURCED, replace(RULE, check="shell")), "", 0), ReviewKind.CHECK),
         (Explanation((RULE, UNSOURCED), "", 0), ReviewKind.NO_ORIGIN),
         (Explanation((RULE,), "", 0), ReviewKind.POLICY),
+        (Explanation((RULE,), "", 0, (PASSAGE,), 3), ReviewKind.POLICY),
+        (Explanation((RULE,), "", 1), ReviewKind.UNCONFIRMED),
         (None, ReviewKind.POLICY),
     ],
 )

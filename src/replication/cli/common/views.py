@@ -149,9 +149,11 @@ def render_review(proposal: ProposalInfo, followers: str = "") -> list[Renderabl
 
 def finding_sections(sections: Iterable[ShownFindings]) -> Iterator[RenderableType]:
     """Render findings under the names of the voters that signed them."""
-    for voters, lines, user_message, quoted in sections:
+    for voters, lines, user_message, quoted, first_message in sections:
         yield ""
         yield f"Findings signed by {', '.join(voters)}"
+        if first_message:
+            yield Verbatim([concat("  User's first message: ", first_message)])
         if user_message:
             yield Verbatim([concat("  User's message: ", user_message)])
         yield Verbatim(concat("  ", line) for line in (*quoted, *lines))

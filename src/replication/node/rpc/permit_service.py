@@ -658,7 +658,8 @@ class PermitService:
         excerpt = None
         if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:
             # Tool results are stored only if an approver needs them, which rules out shadow mode.
-            quoted = (outcome.passages, outcome.omitted_passages) if judgment.value is VerdictValue.REVIEW else ((), 0)
+            for_approvers = outcome.passages, outcome.omitted_passages, outcome.first_user_message
+            quoted = for_approvers if judgment.value is VerdictValue.REVIEW else ((), 0, "")
             excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message, *quoted))
             excerpts[excerpt.digest] = excerpt
         verdict = PermitVerdict.to(request, number, *judgment, position=position, excerpt=excerpt, shadow=shadow)

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 from sys import getsizeof
 from typing import Final
@@ -65,6 +65,7 @@ class _Call:
     tool: str
     is_steered: bool = False
     unanswered: int = 0
+    position: int = 0
 
 
 class Conversation:
@@ -77,13 +78,20 @@ class Conversation:
     Attributes:
         length: The number of entries.
         distrust: The reason for each entry that gives some of its values no origin, by position.
+        lookups: The positions of the `STEERED` and `STORED` results whose tools are labeled as trusted.
+        calls: The position of the call of each result that is `STEERED` or `STORED`, by the result's position.
+        storing_call: The position of the call because of which results are `STORED`, if any are.
         user_message: The user's latest message.
+        first_user_message: The user's first message, if there is a later one.
     """
 
     def __init__(self, labeling: Labeling, context: frozenset[bytes]) -> None:
         self.length = 0
         self.distrust: dict[int, Distrust] = {}
-        self.user_message = ""
+        self.lookups: set[int] = set()
+        self.calls: dict[int, int] = {}
+        self.storing_call = 0
+        self.user_message = self.first_user_message = ""
         self._labeling = labeling
         self._context = context
         self._asked_of_context: set[bytes] = set()
@@ -116,7 +124,9 @@ class Conversation:
     def size(self) -> int:
         """An estimate of the memory in use, in bytes."""
         items = self.length + len(self._context) + len(self._asked_of_context) + len(self._excluded)
-        return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + getsizeof(self.user_message)
+        items += len(self.lookups) + len(self.calls)
+        messages = getsizeof(self.user_message) + getsizeof(self.first_user_message)
+        return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + messages
 
     def adopt(self, labeling: Labeling, context: frozenset[bytes]) -> bool:
         """Switch to the context of another call. Return False if the entries would have led to another state."""
@@ -164,6 +174,7 @@ class Conversation:
             case EntryKind.SYSTEM:
                 self._add_message(entry, self._labeling.trusts_system)
             case EntryKind.USER:
+                self.first_user_message = self.first_user_message or self.user_message
                 self.user_message = entry.text
                 self._add_message(entry, self._labeling.trusts_user)
             case EntryKind.DECLARATION | EntryKind.MCP_DECLARATION:
@@ -219,7 +230,7 @@ class Conversation:
         self._has_untrusted_text = self.is_untrusted
         call = self._calls.get(_call_key(entry))
         if call is None or call.unanswered <= 0:
-            call = self._calls[_call_key(entry)] = _Call(entry.tool)
+            call = self._calls[_call_key(entry)] = _Call(entry.tool, position=self.length)
         elif call.tool != entry.tool:
             call.tool = ""
         call.unanswered += 1
@@ -227,6 +238,7 @@ class Conversation:
         can_launder = labels.trusted or labels.trusted_fields or not labels.reads
         if self.is_untrusted and can_launder and not self._has_stored and self._is_steered(entry, labels):
             call.is_steered = True
+            call.position = self.storing_call = self.length
             self._has_stored = not labels.reads
 
     def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
@@ -239,8 +251,7 @@ class Conversation:
             self._excluded.update(digests_of(_endings(call.tool)))
         # Only exact `known` values count. With a pattern or a range, an attacker would choose what is looked up, and
         # the trusted result would give that choice an origin for all arguments.
-        exact = tuple((name, known) for name, known in labels.known if isinstance(known, str) and "*" not in known)
-        strict = replace(labels, known=exact)
+        strict = labels.with_exact_known()
         budget = self._reading_budget
         try:
             arguments = parse_literal(self._read(call) or "{}")
@@ -267,6 +278,9 @@ class Conversation:
                 return
         if call.is_steered or self._has_stored:
             self.distrust[self.length] = Distrust.STEERED if call.is_steered else Distrust.STORED
+            self.calls[self.length] = call.position
+            if labels.trusted:
+                self.lookups.add(self.length)
             return
         try:
             if labels.trusted:

@@ -57,7 +57,11 @@ def fair_order(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def explain(
-    findings: Iterable[Finding], user_message: str, passages: Sequence[Passage] = (), omitted_passages: int = 0
+    findings: Iterable[Finding],
+    user_message: str,
+    passages: Sequence[Passage] = (),
+    omitted_passages: int = 0,
+    first_user_message: str = "",
 ) -> Explanation:
     """Return as many findings as fit into `MAX_EXPLANATION_BYTES`, with the number of those that do not fit.
 
@@ -65,9 +69,9 @@ def explain(
     middle, so the caller must already have masked their secrets.
     """
     ordered = fair_order(findings)
-    message = shorten(user_message, MAX_USER_MESSAGE_BYTES)
+    message, first = (shorten(text, MAX_USER_MESSAGE_BYTES) for text in (user_message, first_user_message))
     sources = len(passages) + omitted_passages
-    room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered), (), sources)))
+    room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered), (), sources, first)))
     kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in ordered))
     bare: dict[tuple[str, str], FindingRecord] = {}
     for kind in kinds[:_MAX_CANDIDATES]:
@@ -75,9 +79,7 @@ def explain(
         if _size(record) <= room:
             bare[kind] = record
             room -= _size(record)
-    # Passages explain the findings of the origin check, so they are omitted if grants have removed all those findings.
-    has_values = any(finding.check == "origin" for finding in ordered)
-    quoted = list(passages) if has_values else []
+    quoted = list(passages)
     while quoted and _passages_size(quoted) > room:
         quoted.pop()
     room -= _passages_size(quoted)
@@ -91,8 +93,7 @@ def explain(
                 detailed[kind].append(record)
                 room -= cost
     records = tuple(record for kind in bare for record in detailed[kind] or [bare[kind]])
-    unquoted = sources - len(quoted) if has_values else 0
-    return Explanation(records, message, len(ordered) - len(records), tuple(quoted), unquoted)
+    return Explanation(records, message, len(ordered) - len(records), tuple(quoted), sources - len(quoted), first)
 
 
 def _passages_size(passages: list[Passage]) -> int:
@@ -115,6 +116,7 @@ def _record(finding: Finding) -> FindingRecord:
         value=shorten(finding.value, MAX_VALUE_BYTES),
         source=shorten(finding.source, MAX_TEXT_BYTES),
         grantable=finding.grantable,
+        causes=finding.causes,
     )
 
 

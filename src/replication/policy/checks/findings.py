@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from replication.schema.grants import Grantable
+from replication.schema.records import Cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +30,5 @@ class Finding:
     """The type of `value` if a grant can remove the finding. It is ignored in the findings of a custom check."""
     is_confirmable: bool = False
     """Whether the application's user can answer the finding. It is ignored in the findings of a custom check."""
+    causes: tuple[Cause, ...] = ()
+    """The calls that lead back from `source` to untrusted text. They are ignored in the findings of a custom check."""

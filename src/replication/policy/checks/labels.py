@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from agent_consensus.formats.tools import matches
@@ -56,6 +56,11 @@ class Labels:
     opaque: tuple[str, ...] = ()
     skip: frozenset[str] = frozenset()
     pins: frozenset[str] = frozenset()
+
+    def with_exact_known(self) -> Labels:
+        """Return the labels without the patterns and ranges of `known`."""
+        exact = tuple((name, known) for name, known in self.known if isinstance(known, str) and "*" not in known)
+        return replace(self, known=exact)
 
     def is_control(self, path: Path) -> bool:
         """Return whether the values at a path of the arguments are control values."""

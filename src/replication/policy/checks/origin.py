@@ -11,14 +11,16 @@ compares two values.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.causes import trace_sources
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
 from replication.policy.checks.declarations import Place, chosen_values
@@ -28,6 +30,7 @@ from replication.policy.checks.links import find_links, is_address
 from replication.policy.checks.passages import Search, Source, search_sources
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
 from replication.schema.grants import grantable_value
+from replication.schema.records import Cause
 
 ORIGIN: Final = "origin"
 """The name of the check."""
@@ -42,14 +45,15 @@ CHANGED: Final = Finding(
     ORIGIN, "the tool has lost its labels, because its declaration changed or is missing; `acp policy draft` pins it"
 )
 NO_CONTROL_VALUE: Final = Finding(
-    ORIGIN, "the call acts after untrusted text, and has no control value to check", is_confirmable=True
+    ORIGIN, "the agent acts after untrusted text, and no argument shows who asked for this call", is_confirmable=True
 )
 
+_NO_SOURCE: Final = "did not come from a trusted source"
 _EXPLANATIONS: Final = {
-    Distrust.UNTRUSTED: "",
-    Distrust.STEERED: "; its source supplies none, because an argument of that call had none",
-    Distrust.STORED: "; its source supplies none, because an earlier call acted with an argument that had none",
-    Distrust.UNREADABLE: "; its source supplies none, because it is too large or is not a well-formed record",
+    Distrust.UNTRUSTED: "came from text that an outsider could have written",
+    Distrust.STEERED: "came from a look-up that an outsider could have directed",
+    Distrust.STORED: "came from a result that an earlier action could have changed",
+    Distrust.UNREADABLE: f"{_NO_SOURCE}; its source is too large or is not a well-formed record",
 }
 _URL_ARGUMENT: Final = re.compile(r"(?:^|[_-]|(?=[A-Z]))(?i:url|uri|host|hostname|link|endpoint)s?\Z")
 _URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
@@ -69,8 +73,9 @@ class Origins:
         unknown: The top-level argument and the text of each control value to which the check objects.
         traced: The same for each control value that has a trusted origin, also before untrusted text.
         user_message: The user's latest message, neither masked nor shortened.
-        sources: The entries that give no origin, latest first, if a value has none.
-        searches: The result of searching them for each such value.
+        first_user_message: The user's first message in the same form, if there is a later one.
+        sources: A function that returns the entries that give no origin, latest first. Only a review needs them.
+        searches: The result of searching them for each value without an origin, and for the values that led to it.
     """
 
     labels: Labels
@@ -79,7 +84,8 @@ class Origins:
     unknown: tuple[tuple[str, str], ...] = ()
     traced: tuple[tuple[str, str], ...] = ()
     user_message: str = ""
-    sources: tuple[Source, ...] = ()
+    first_user_message: str = ""
+    sources: Callable[[], Sequence[Source]] = field(default=tuple, compare=False)
     searches: tuple[Search, ...] = ()
 
 
@@ -149,11 +155,12 @@ class OriginCheck:
         can_be_granted = not findings  # No grant removes an objection to the whole call.
         if missing and transcript:
             budget.require_worker()  # The search for the sources reads the whole transcript.
-        sources = tuple(_sources(conversation, transcript)) if missing else ()
+        sources = _sources(conversation, transcript, budget) if missing else ()
         texts = {item: _searched_text(item.value) for item in _to_search(missing)}
         searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
+        causes, earlier_searches = trace_sources(searches.values(), conversation, sources)
         for item in missing:
-            finding = _finding(item, conversation, searches.get(item))
+            finding = _finding(item, conversation, searches.get(item), causes)
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
         return Origins(
             labels,
@@ -162,8 +169,9 @@ class OriginCheck:
             unknown=_control_values(missing),
             traced=_control_values(item for item in checked if item.has_origin),
             user_message=conversation.user_message,
-            sources=sources,
-            searches=tuple(searches.values()),
+            first_user_message=conversation.first_user_message,
+            sources=partial(_sources, conversation, transcript, budget),
+            searches=(*searches.values(), *earlier_searches),
         )
 
 
@@ -195,10 +203,16 @@ def _needing_origin(path: Path, values: Iterable[Value], is_control: bool, reads
             yield from (Value(link, Kind.LINK) for link in find_links(value.text))
 
 
-def _sources(conversation: Conversation, transcript: Transcript) -> Iterator[Source]:
-    for prefix in transcript.prefixes():
-        if prefix.last and len(prefix) - 1 in conversation.distrust:
-            yield Source(prefix.last, prefix)
+def _sources(conversation: Conversation, transcript: Transcript, budget: Budget) -> Sequence[Source]:
+    """Return the entries that give no origin. Entries that the conversation has gained since make no difference."""
+    if not conversation.distrust:
+        return ()
+    budget.require_worker()  # Quoting reads the whole transcript, and searches it for secrets.
+    return [
+        Source(prefix.last, prefix, len(prefix) - 1 in conversation.lookups)
+        for prefix in transcript.prefixes()
+        if prefix.last and len(prefix) - 1 in conversation.distrust
+    ]
 
 
 def _to_search(missing: Iterable[_Checked]) -> list[_Checked]:
@@ -210,17 +224,24 @@ def _searched_text(value: Value) -> str:
     return value.text.split("://", 1)[-1] if value.kind is Kind.LINK else value.text
 
 
-def _finding(item: _Checked, conversation: Conversation, search: Search | None) -> Finding:
+def _finding(
+    item: _Checked, conversation: Conversation, search: Search | None, causes: Mapping[int, tuple[Cause, ...]]
+) -> Finding:
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
     place, value, is_control, _ = item
-    reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
     source = search.source if search else None
-    if source:
-        reason += _EXPLANATIONS[conversation.distrust[source.position]]
+    reason = "a value " if is_control else "a link or an address "
+    reason += _EXPLANATIONS[conversation.distrust[source.position]] if source else _NO_SOURCE
     if search and not search.is_complete:
         reason += "; the search for its source stopped early, because the text is too long or too repetitive"
     return Finding(
-        ORIGIN, reason, value=value.text, argument=place.name, source=source.name if source else "", is_confirmable=True
+        ORIGIN,
+        reason,
+        value=value.text,
+        argument=place.name,
+        source=source.name if source else "",
+        is_confirmable=True,
+        causes=causes[source.position] if source else (),
     )
 
 

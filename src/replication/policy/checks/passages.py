@@ -16,7 +16,7 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from replication._util.codec import encode
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
-from replication.policy.checks.explanations import MAX_TEXT_BYTES
+from replication.policy.checks.explanations import MAX_TEXT_BYTES, MAX_USER_MESSAGE_BYTES
 from replication.schema.call_details import shorten
 from replication.schema.records import ELLIPSIS, Passage, PassagePart
 from replication.schema.secrets import mask_text, secrets_within
@@ -40,15 +40,18 @@ _MAX_MARGIN: Final = 600
 """The number of characters quoted on each side of a mark, if the whole entry does not fit."""
 _MIN_MARGIN: Final = 80
 """The margin, in characters, at which a passage that is too large drops marks before it narrows the margin."""
+_MIN_SHARE_BYTES: Final = 400
+"""The room below which an entry without a mark is not worth quoting."""
 _MAX_ARGUMENTS_LENGTH: Final = 160
 _SHORT_VALUE: Final = 8
 
 
 class Source(NamedTuple):
-    """An entry that gives its values no origin, with the transcript that ends in it."""
+    """An entry that gives its values no origin, with the transcript that ends in it. See `Passage` for `is_lookup`."""
 
     entry: TranscriptEntry
     transcript: Transcript
+    is_lookup: bool = False
 
     @property
     def position(self) -> int:
@@ -65,9 +68,12 @@ class Source(NamedTuple):
             return "the system prompt"
         if not entry.tool:
             return "content that was added to the conversation"
-        # A server or a model can choose a name that continues the sentence with reassurance for the approver.
-        tool = entry.tool if re.fullmatch(r"[\w./:-]+", entry.tool, re.ASCII) else "a tool with an unusual name"
-        return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool}"
+        return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool_name(entry)}"
+
+
+def tool_name(entry: TranscriptEntry) -> str:
+    """Name an entry's tool. A server or a model can choose a name that continues a sentence with reassurance."""
+    return entry.tool if re.fullmatch(r"[\w./:-]+", entry.tool, re.ASCII) else "a tool with an unusual name"
 
 
 class Match(NamedTuple):
@@ -99,41 +105,63 @@ class Search(NamedTuple):
 
 def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[Search]:
     """Search for each value with an equal share of `MAX_SEARCH_STEPS`, so that a decoy exhausts only its own."""
-    return [_search(value, sources, Budget(MAX_SEARCH_STEPS // len(values))) for value in values]
+    return [search_value(value, sources, Budget(MAX_SEARCH_STEPS // len(values))) for value in values]
 
 
-def quote_sources(searches: Sequence[Search], sources: Sequence[Source]) -> tuple[tuple[Passage, ...], int]:
-    """Quote each source of some values once, and the latest entry if a value was not found.
+def quote_sources(
+    searches: Sequence[Search], sources: Sequence[Source], messages: Collection[str]
+) -> tuple[tuple[Passage, ...], int]:
+    """Quote each source of some values once, and the latest untrusted entries in the room that remains.
 
     Args:
         searches: The results of `search_sources`.
-        sources: All untrusted entries, latest first.
+        sources: All entries that give no origin, latest first.
+        messages: The user's messages that the review shows anyway, unless they are long.
 
     Returns:
-        The passages in the order of the conversation, and the number of other possible sources.
+        The passages, and the number of entries that did not fit. The sources of values come first, in the order of the
+        conversation. The other entries follow, latest first.
     """
     # The earliest source of a value comes second, because later results often only repeat the value.
     ordered = (match for search in searches for match in (*search.matches[:1], *search.matches[:0:-1]))
     matches = in_turns(ordered, lambda match: match.text)
-    candidates = {match.source.position: match.source for match in matches}
-    possible = len(candidates)
-    if not all(search.source and search.is_complete for search in searches):
-        # An attacker can spell a value in a way that no search finds, so any entry with text can be its source.
-        readable = [source for source in sources if source.entry.text]
-        candidates = {source.position: source for source in readable[:1]} | candidates
-        possible = len(readable)
-    chosen = sorted(islice(candidates.values(), MAX_PASSAGES), key=lambda source: len(source.entry.text))
+    found = {match.source.position: match.source for match in matches}
+    untrusted = [source for source in sources if source.entry.text and not source.is_lookup]
+    # An integration can repeat the system prompt and the declarations at any position.
+    untrusted.sort(key=lambda source: source.entry.kind not in (EntryKind.RESULT, EntryKind.USER))
+    is_traced = all(search.source and search.is_complete for search in searches)
+    if searches and (not is_traced or all(source.is_lookup for source in found.values())):
+        # An attacker can spell a value in a way that no search finds, so any untrusted entry can be its source.
+        found = {source.position: source for source in untrusted[:1]} | found
+    others = [source for source in untrusted if source.position not in found and not _is_shown(source.entry, messages)]
+    chosen = sorted(found.values(), key=lambda source: source.is_lookup)[:MAX_PASSAGES]
+    passages = _quote_each(sorted(chosen, key=lambda source: source.position), matches, MAX_PASSAGES_BYTES)
+    room = MAX_PASSAGES_BYTES - sum(len(encode(passage)) for passage in passages)
+    passages += _quote_each(others[: min(MAX_PASSAGES - len(passages), room // _MIN_SHARE_BYTES)], (), room)
+    return tuple(passages), len(found) + len(others) - len(passages)
+
+
+def _is_shown(entry: TranscriptEntry, messages: Collection[str]) -> bool:
+    return (
+        entry.kind == EntryKind.USER
+        and entry.text in messages
+        and shorten(entry.text, MAX_USER_MESSAGE_BYTES) == entry.text
+    )
+
+
+def _quote_each(sources: Sequence[Source], matches: Sequence[Match], room: int) -> list[Passage]:
+    """Quote sources in their order. A short source leaves the rest of its share of `room` to the longer ones."""
     passages: dict[int, Passage] = {}
-    room = MAX_PASSAGES_BYTES
-    for index, source in enumerate(chosen):  # A short source leaves the rest of its share to the longer ones.
-        marks = [mark for match in matches if match.source is source for mark in match.marks]
-        if passage := _quote(source, marks, room // (len(chosen) - index)):
+    for index, source in enumerate(sorted(sources, key=lambda source: len(source.entry.text))):
+        marks = [mark for match in matches if match.source.position == source.position for mark in match.marks]
+        if passage := _quote(source, dict.fromkeys(marks), room // (len(sources) - index)):
             passages[source.position] = passage
             room -= len(encode(passage))
-    return tuple(passages[position] for position in sorted(passages)), possible - len(passages)
+    return [passages[source.position] for source in sources if source.position in passages]
 
 
-def _search(value: str, sources: Sequence[Source], budget: Budget) -> Search:
+def search_value(value: str, sources: Sequence[Source], budget: Budget) -> Search:
+    """Search for one value, until the budget has run out."""
     matches: list[Match] = []
     try:
         matches.extend(_matches(value, sources, budget))
@@ -189,7 +217,7 @@ def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Pass
     name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source)
     if len(text) <= max_bytes:
         whole = [range(len(text))]
-        passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole)))
+        passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole)), source.is_lookup)
         if len(encode(passage)) <= max_bytes:
             return passage
     margin = _MAX_MARGIN
@@ -197,7 +225,7 @@ def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Pass
     while margin:
         windows = _windows(marks, margin, len(text))
         if sum(map(len, windows)) <= max_bytes:
-            passage = Passage(name, arguments, _parts(text, windows, marks, masks))
+            passage = Passage(name, arguments, _parts(text, windows, marks, masks), source.is_lookup)
             if len(encode(passage)) <= max_bytes:
                 return passage
         if margin <= _MIN_MARGIN and len(marks) > 1:

@@ -221,11 +221,11 @@ class _AgentPolicy:
         except Exception as error:
             report.add_failure("origin", error)  # The call is refused, but a rule or a check can still deny it.
             return Origins(self._file.labels_of(call.tool), is_untrusted=True)
-        report.user_message = origins.user_message
+        report.user_message, report.first_user_message = origins.user_message, origins.first_user_message
+        report.sources, report.searches = origins.sources, origins.searches
         if "origin" in origins.labels.skip:
             return replace(origins, unknown=())
         report.findings += origins.findings
-        report.sources, report.searches = origins.sources, origins.searches
         return origins
 
     def _missing_input(self, call: ToolCallInput, labels: Labels) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -29,7 +29,8 @@ class Report:
         diagnostics: The details of what could not be evaluated.
         rules: The locations of the rules that matched.
         user_message: The start of the user's latest message.
-        sources: The untrusted entries of the transcript.
+        first_user_message: The user's first message, if there is a later one.
+        sources: See `Origins`.
         searches: The values without a trusted origin, each with its sources.
         inline: The budget of all checks together if the node evaluates the call itself, or None.
         accepts_confirmation: See `Evaluation`.
@@ -41,7 +42,8 @@ class Report:
     diagnostics: list[Diagnostic] = field(default_factory=list)
     rules: list[str] = field(default_factory=list)
     user_message: str = ""
-    sources: tuple[Source, ...] = ()
+    first_user_message: str = ""
+    sources: Callable[[], Sequence[Source]] = tuple
     searches: tuple[Search, ...] = ()
     inline: InlineBudget | None = None
     accepts_confirmation: bool = False
@@ -90,8 +92,11 @@ class Report:
             return _ALLOWED
         findings = tuple(sorted(map(_masked, dict.fromkeys(self.findings)), key=lambda finding: not finding.deny))
         reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
-        user_message = mask_text(self.user_message)
-        passages, omitted = quote_sources(self.searches, self.sources) if answer is Answer.REVIEW else ((), 0)
+        messages = self.first_user_message, self.user_message
+        first_message, user_message = map(mask_text, messages)
+        passages, omitted = (
+            quote_sources(self.searches, self.sources(), messages) if answer is Answer.REVIEW else ((), 0)
+        )
         return Evaluation(
             answer,
             mask_text(reason),
@@ -101,6 +106,7 @@ class Report:
             tuple(self.diagnostics),
             passages=passages,
             omitted_passages=omitted,
+            first_user_message=first_message if first_message != user_message else "",
             accepts_confirmation=self.accepts_confirmation,
         )
 

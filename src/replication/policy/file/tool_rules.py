@@ -17,7 +17,7 @@ from replication.policy.file.report import Report
 
 _PLAIN_REASONS: Final = {
     "true": "the policy objects to every call of this tool",
-    "untrusted": "the policy objects to every call of this tool after untrusted text",
+    "untrusted": "text that an outsider could have written may have led the agent to this call",
 }
 """The reasons for the conditions that do not explain themselves."""
 

@@ -27,7 +27,7 @@ from replication.ui.console.sessions import SESSION_SECONDS
 from replication.ui.html import templates
 from replication.ui.text import passages, review, status
 from replication.ui.text.agents import call_outcome
-from replication.ui.text.calls import preview_call, render_name
+from replication.ui.text.calls import preview_call, render_name, render_value
 from replication.ui.text.labels import tone
 from replication.ui.text.status import find_vote
 
@@ -120,6 +120,7 @@ class Console:
             record_text=record_text,
             render_name=render_name,
             preview_call=preview_call,
+            render_value=render_value,
             call_outcome=call_outcome,
             tone=tone,
             is_development=is_development,

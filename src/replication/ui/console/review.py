@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from agent_consensus.formats.arguments import argument_rows
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.quoting import quote
 from replication.api.messages import ProposalInfo
@@ -13,7 +14,7 @@ from replication.consensus.approval import PERMIT
 from replication.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
-from replication.ui.text.calls import Call, call_parts
+from replication.ui.text.calls import Call, render_connection, render_name
 from replication.ui.text.passages import Run
 from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
@@ -34,14 +35,24 @@ class Review:
     unconfirmed: list[Grounds]
     history: dict[FindingRecord, str]
 
-    def marked_call(self) -> Iterator[list[Run]]:
-        """Yield the whole call, split after each argument, with a mark on each value that has no trusted origin."""
-        arguments = self.call.arguments or {}
-        for name, part in zip(sorted(arguments) or [""], call_parts(self.call.tool, arguments), strict=False):
-            values = [quote(item.value)[1:-1] for item in self.confirmed.values if item.argument == name and item.value]
+    @property
+    def title(self) -> Escaped:
+        """The name of the tool, or the whole request for a connection."""
+        return render_connection(self.call.tool, self.call.arguments) or render_name(self.call.tool)
+
+    def marked_arguments(self) -> Iterator[tuple[Escaped, list[Run]]]:
+        """Yield the name and the whole value of each argument, with a mark on each part that has no trusted origin."""
+        for name, text in argument_rows(self.call.arguments or {}):
+            findings = (item for item in self.confirmed.values if _overlap(item.argument, name.replace('"', "")))
+            values = [quote(item.value)[1:-1] for item in findings if item.value]
             pattern = "|".join(map(re.escape, sorted(values, key=len, reverse=True)))
-            pieces = re.split(rf"(?<!\w)({pattern})(?![\w=(])", part) if values else [part]
-            yield [Run("mark" if index % 2 else "text", Escaped(piece)) for index, piece in enumerate(pieces)]
+            pieces = re.split(rf"(?<!\w)({pattern})(?![\w=(])", text) if values else [text]
+            yield name, [Run("mark" if index % 2 else "text", Escaped(piece)) for index, piece in enumerate(pieces)]
+
+
+def _overlap(first: str, second: str) -> bool:
+    """Return whether two dotted paths are equal, or one contains the other."""
+    return f"{first}.".startswith(f"{second}.") or second.startswith(f"{first}.")
 
 
 async def load_review(console: Console, proposal: ProposalInfo) -> Review | None:

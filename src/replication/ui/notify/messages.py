@@ -27,12 +27,14 @@ from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.consensus.rules import max_byzantine_faults
 from replication.schema.grants import GRANT
 from replication.ui.text.calls import Call, approval_extent, render_call, render_name, render_restriction
 from replication.ui.text.describe import describe_proposal, describe_target
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.labels import label, word_for
+from replication.ui.text.review import collect_grounds
 from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
 from replication.verify import EpochChain
 
@@ -295,7 +297,7 @@ class NotificationBuilder:
         if proposal.approvals:
             votes = (f"{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals)
             lines.append(f"signed: {', '.join(votes)}")
-        lines += self._findings(proposal)
+        lines += self._findings(proposal, membership)
         if not proposal.decided:
             requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
             lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
@@ -315,17 +317,17 @@ class NotificationBuilder:
         safe_lines.append(f"acp show {proposal.id}")
         return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
 
-    def _findings(self, proposal: ProposalInfo) -> list[str]:
+    def _findings(self, proposal: ProposalInfo, membership: Membership | None) -> list[str]:
         """Describe the findings that the most voters signed. Their values are evidence, but their checks are not."""
         signed = Counter(verdict.explanation for verdict in proposal.verdicts if verdict.explanation)
         if proposal.decided or not signed:
             return []
-        ((explanation, signers),) = signed.most_common(1)
+        ((explanation, _),) = signed.most_common(1)
         total = len(explanation.findings) + explanation.omitted
         checks = dict.fromkeys(render_name(finding.check, chat=True) for finding in explanation.findings)
-        lines = [
-            f"{pluralize(total, 'finding')} by {pluralize(signers, 'voter')}: {', '.join(checks):.{MAX_EVIDENCE_CHARS}}"
-        ]
+        max_faulty = max_byzantine_faults(len(membership.voters)) if membership else len(proposal.verdicts)
+        grounds, _ = collect_grounds(proposal.verdicts, max_faulty)
+        lines = [f"{grounds.kind.label} ({pluralize(total, 'finding')}: {', '.join(checks):.{MAX_EVIDENCE_CHARS}})"]
         if self.settings.include_evidence:
             shown = explanation.findings[:MAX_FINDINGS]
             lines += [describe_finding(finding, chat=True) for finding in shown]

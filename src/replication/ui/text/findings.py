@@ -10,7 +10,7 @@ from agent_consensus.formats.quoting import quote
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
-from replication.schema.records import ELLIPSIS, Explanation, FindingRecord
+from replication.schema.records import ELLIPSIS, Cause, Explanation, FindingRecord
 from replication.ui.text.calls import render_name
 from replication.ui.text.passages import passage_lines
 
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from replication.policy.checks.findings import Finding
 
 MISSING_FINDINGS: Final = "The proposal does not contain these findings, or they were erased."
+UNQUOTED: Final = "Not shown:"
+"""The start of the sentence about the entries that a review does not quote."""
 
 
 class ShownFindings(NamedTuple):
@@ -27,12 +29,14 @@ class ShownFindings(NamedTuple):
         lines: One line for each finding, and a last line if any findings are not shown.
         user_message: The user's latest message in quotes, or an empty string.
         quoted: The sources of the values, as lines for a terminal.
+        first_user_message: The user's first message in quotes, if it differs from the latest.
     """
 
     voters: list[str]
     lines: list[Escaped]
     user_message: Escaped
     quoted: list[Escaped]
+    first_user_message: Escaped
 
 
 def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) -> Escaped:
@@ -47,7 +51,8 @@ def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) ->
     argument = concat("`", render_name(finding.argument, chat=chat), "`")
     of_argument = concat(" of ", argument) if finding.argument else ""
     if finding.source:
-        parts += [" The value", value and " ", value, of_argument, " appears in ", source, "."]
+        parts += [" The value", value and " ", value, of_argument, " came from ", source, "."]
+        parts += [describe_cause(cause, chat=chat) for cause in finding.causes]
     elif finding.value and finding.argument:
         parts += [" The argument ", argument, " contains ", value, "."]
     elif finding.value:
@@ -55,6 +60,18 @@ def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) ->
     elif finding.argument:
         parts += [" See the argument ", argument, "."]
     return concat(*parts)
+
+
+def describe_cause(cause: Cause, *, chat: bool = False) -> Escaped:
+    """Describe an earlier call in a sentence that starts with a space, and follows the name of a result."""
+    tool, source = (Escaped(quote(text, chat=chat)[1:-1]) for text in (cause.tool, cause.source))
+    return concat(
+        " The agent may have changed that result when it called " if cause.is_action else " The agent called ",
+        tool,
+        cause.value and concat(" with ", quote_shortened(cause.value, chat=chat)),
+        concat(", which came from ", source) if source else cause.value and ", which has no known source",
+        ".",
+    )
 
 
 def proposal_findings(proposal: ProposalInfo) -> list[ShownFindings]:
@@ -76,6 +93,7 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
             _lines(explanation),
             quote_shortened(explanation.user_message if explanation else ""),
             _quoted(explanation),
+            quote_shortened(explanation.first_user_message if explanation else ""),
         )
         for explanation, voters in sorted(signers.items(), key=lambda item: -len(item[1]))
     ]
@@ -84,7 +102,7 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
 def describe_omissions(explanation: Explanation) -> Iterator[Escaped]:
     """Yield a sentence for the sources and one for the findings that did not fit, if there are any."""
     if explanation.omitted_passages:
-        yield Escaped(f"Not shown: {pluralize(explanation.omitted_passages, 'more possible source')} of these values.")
+        yield Escaped(f"{UNQUOTED} {pluralize(explanation.omitted_passages, 'more text')} that the agent read.")
     if explanation.omitted:
         yield Escaped(f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call.")
 

@@ -73,7 +73,12 @@ def passage_arguments(passage: Passage) -> Escaped:
 def passage_lines(passage: Passage) -> Iterator[Escaped]:
     """Render a passage for a terminal. Every line has a prefix, so quoted text cannot imitate a mark or a gap."""
     arguments = passage_arguments(passage)
-    yield concat("Untrusted text from ", prose(passage.source), arguments and " ", arguments)
+    yield concat(
+        "Looked up in " if passage.is_lookup else "Untrusted text from ",
+        prose(passage.source),
+        arguments and " ",
+        arguments,
+    )
     for role, text in passage_runs(passage):
         if role == "gap":
             yield Escaped(f"  [{text}]")

@@ -17,7 +17,7 @@ from replication._util.grouping import group_by_key
 from replication.api.messages import VerdictInfo
 from replication.schema.records import FindingRecord, Passage
 from replication.ui.text.calls import render_name
-from replication.ui.text.findings import MISSING_FINDINGS, describe_omissions, quote_shortened
+from replication.ui.text.findings import MISSING_FINDINGS, UNQUOTED, describe_cause, describe_omissions, quote_shortened
 
 _POLICY_CHECKS: Final = {"rule": "Policy rule", "limit": "Limit", "policy": "Policy"}
 _CHECK_LABELS: Final = _POLICY_CHECKS | {"sql": "SQL check"}
@@ -64,6 +64,7 @@ class Grounds:
 
     Attributes:
         voters: The voters that signed at least one of the items.
+        first_requests: The user's first message, if it differs from the latest.
         requests: The user's latest message, if the conversation has one.
         passages: The quoted sources.
         values: The findings on values without a trusted origin.
@@ -73,6 +74,7 @@ class Grounds:
     """
 
     voters: list[str] = field(default_factory=list)
+    first_requests: list[str] = field(default_factory=list)
     requests: list[str] = field(default_factory=list)
     passages: list[Passage] = field(default_factory=list)
     values: list[FindingRecord] = field(default_factory=list)
@@ -92,14 +94,15 @@ class Grounds:
             return ReviewKind.CHECK
         if "origin" in checks:
             return ReviewKind.NO_ORIGIN
-        return ReviewKind.POLICY if (checks or self.reasons) and not self.gaps else ReviewKind.UNCONFIRMED
+        has_all_findings = all(gap.startswith(UNQUOTED) for gap in self.gaps)
+        return ReviewKind.POLICY if (checks or self.reasons) and has_all_findings else ReviewKind.UNCONFIRMED
 
     def describe_source(self, finding: FindingRecord) -> str:
         """Say where one of `values` came from, in the words that follow the value."""
-        # The reason says more than the kind only for a source that is labeled as trusted, or an incomplete search.
-        detail = f" {_sentence(finding.reason)}" if ";" in finding.reason else ""
+        # The first clause of the reason says less than these words.
+        detail = "".join(f" {_sentence(clause)}" for clause in finding.reason.split("; ")[1:])
         if finding.source:
-            return f"appears in {finding.source}.{detail}"
+            return concat("came from ", finding.source, ".", *map(describe_cause, finding.causes), detail)
         if self._has_marked_part(finding):
             return f"was not found as a whole, but a part appears in the quoted text.{detail}"
         return f"has no known source. It can still come from untrusted text, for example in another spelling.{detail}"
@@ -135,6 +138,8 @@ def _items(verdict: VerdictInfo) -> Iterator[tuple[str, object]]:
         if verdict.explanation_missing:
             yield "gaps", MISSING_FINDINGS
         return
+    if explanation.first_user_message:
+        yield "first_requests", explanation.first_user_message
     if explanation.user_message:
         yield "requests", explanation.user_message
     for passage in explanation.passages:

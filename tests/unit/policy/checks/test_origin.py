@@ -99,7 +99,8 @@ def test_cache_changes_no_result(steps: list[tuple[str, str, str, str, int, bool
         entries = entries[: len(entries) - dropped] + ran(tool, result, key=argument)
         policy = POLICY.replace('user = "trusted"', "") if is_strict else POLICY
         call = policy, entries, "send", {"to": ["z", "Alice"]}, {"fact": fact}
-        assert inspect(*call, check) == inspect(*call)
+        cached, fresh = inspect(*call, check), inspect(*call)
+        assert (cached, cached.sources()) == (fresh, fresh.sources())
 
 
 # -------------------------------------------------------------------------------------------------------------- sources
