@@ -79,13 +79,24 @@ def _use(call: Call, argument: str, value: str) -> str:
         return ""
     if call.arguments is None or ELLIPSIS in value:  # Different values can have the same shortened form.
         return "unknown"
-    arguments = plain_view(call.arguments).arguments
-    if argument not in arguments:
+    found = list(_at_path(plain_view(call.arguments).arguments, argument))
+    if not found:
         return "unknown" if call.is_shortened else ""
-    texts = list(_texts(arguments[argument]))
+    texts = list(_texts(found))
     if value in texts:
         return kind
     return "unknown" if call.is_shortened and any(ELLIPSIS in text for text in texts) else ""
+
+
+def _at_path(data: Any, path: str) -> Iterator[Any]:
+    """Yield the parts of a JSON value at a finding's dotted path, which passes through lists."""
+    for item in data if isinstance(data, list) else ():
+        yield from _at_path(item, path)
+    for key, item in data.items() if isinstance(data, dict) else ():
+        if key == path:
+            yield item
+        elif path.startswith(f"{key}."):
+            yield from _at_path(item, path.removeprefix(f"{key}."))
 
 
 def _texts(value: Any) -> Iterator[str]:

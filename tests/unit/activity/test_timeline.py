@@ -165,3 +165,10 @@ def test_value_history_beyond_its_bound_is_incomplete(voters: LoggedVoters, monk
         voters.call(**paying(name))
     assert history_of(voters) == ValueHistory(2, False)
     assert "unknown" in describe_history(history_of(voters))
+
+
+def test_history_of_a_nested_value_counts_only_its_own_path(voters: LoggedVoters) -> None:
+    voters.call(**paying([{"name": "bob", "note": "eve"}]))
+    values = [("to.name", "bob"), ("to.name", "eve")]
+    found = asyncio.run(value_history(voters.client, "agent-7", "pay", values, before_ms=voters.now_ms))
+    assert [item.allowed for item in found] == [1, 0]

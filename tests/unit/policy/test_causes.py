@@ -100,6 +100,10 @@ def test_review_of_a_long_chain_is_bounded_and_quotes_the_untrusted_text() -> No
     assert (len(result.findings[0].causes), quoted(result)[0]) == (MAX_CAUSES, INJECTION)
 
 
+def test_review_with_one_long_source_keeps_room_for_other_untrusted_text() -> None:
+    assert INJECTION in quoted(evaluated(TICKET + ran("read", "u-2 " * 940 + "u-1"), id="u-1"))
+
+
 def test_review_for_a_rule_alone_quotes_the_latest_untrusted_text_in_a_worker() -> None:
     result = evaluated(TICKET + DECOYS + ran("find", "u-1", query="Alice"), "delete", id="Bob")
     assert (quoted(result), result.omitted_passages) == (["Page 8", "Page 7", "Page 6", "Page 5"], 6)

@@ -11,11 +11,13 @@ from tests.support.findings import FINDING
 from replication.api.messages import (
     Decision,
     Explanation,
+    Membership,
     ProposalInfo,
     ProposalStatus,
     UnmetCondition,
     VerdictInfo,
     VoteInfo,
+    VoterInfo,
     VoteValue,
 )
 from replication.schema.restrictions import Restriction
@@ -76,9 +78,9 @@ def test_notifications_are_sent_only_for_configured_event_types() -> None:
     assert builder.next_event(APPROVED, True, ("vote-needed",), BEGAN_MS + 300_000) is None
 
 
-def message_text(settings: NotifySettings = SETTINGS, **facts: Any) -> str:
+def message_text(settings: NotifySettings = SETTINGS, membership: Membership | None = None, **facts: Any) -> str:
     notification = Notification(EventType.VOTE_NEEDED, replace(OPEN, **facts))
-    return "\n".join(NotificationBuilder(settings, "node-2").message([notification], None, BEGAN_MS))
+    return "\n".join(NotificationBuilder(settings, "node-2").message([notification], membership, BEGAN_MS))
 
 
 def test_vote_needed_message_has_deadline_missing_votes_command_and_link() -> None:
@@ -188,10 +190,11 @@ def test_next_batch_with_too_many_holds_leaves_the_mildest_due() -> None:
 def test_message_about_a_call_names_every_check_and_has_values_only_as_evidence() -> None:
     findings = (replace(FINDING, source="*@here*"), FINDING, FINDING, replace(FINDING, check="shell"))
     verdicts = (VerdictInfo("node-1", "review", "", Explanation(findings, "zeppelin", 2)),)
-    brief = message_text(action="permit", verdicts=verdicts)
+    four = Membership(0, 0, tuple(VoterInfo(f"node-{number}", "", bytes(32), 1) for number in range(1, 5)))
+    brief = message_text(membership=four, action="permit", verdicts=verdicts)
     assert "Reason not confirmed (6 findings: origin, shell)" in brief
     agreed = (*verdicts, replace(verdicts[0], voter_id="node-2"))
-    assert "Value from untrusted text (6 findings" in message_text(action="permit", verdicts=agreed)
+    assert "Value from untrusted text (6 findings" in message_text(membership=four, action="permit", verdicts=agreed)
     assert "example" not in brief
     full = message_text(replace(SETTINGS, include_evidence=True), action="permit", verdicts=verdicts)
     assert '"x[@]example[.]com"' in full

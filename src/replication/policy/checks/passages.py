@@ -135,7 +135,9 @@ def quote_sources(
         found = {source.position: source for source in untrusted[:1]} | found
     others = [source for source in untrusted if source.position not in found and not _is_shown(source.entry, messages)]
     chosen = sorted(found.values(), key=lambda source: source.is_lookup)[:MAX_PASSAGES]
-    passages = _quote_each(sorted(chosen, key=lambda source: source.position), matches, MAX_PASSAGES_BYTES)
+    # One long source, such as the result of a wide search, must not displace the text that asked for the search.
+    reserved = MAX_PASSAGES_BYTES // MAX_PASSAGES if others and len(chosen) < MAX_PASSAGES else 0
+    passages = _quote_each(sorted(chosen, key=lambda source: source.position), matches, MAX_PASSAGES_BYTES - reserved)
     room = MAX_PASSAGES_BYTES - sum(len(encode(passage)) for passage in passages)
     passages += _quote_each(others[: min(MAX_PASSAGES - len(passages), room // _MIN_SHARE_BYTES)], (), room)
     return tuple(passages), len(found) + len(others) - len(passages)
