@@ -7,6 +7,7 @@
 * `intervals`: confidence intervals for runs that share tasks.
 * `scores`: applies the quorum rule, and computes the figures.
 * `savings`: finds the labels that would save the most reviews.
+* `draft`: writes a first policy file from recorded calls.
 * `cases`: converts `[[test]]` tables to the inputs of a policy.
 * `tables`: the tables that the terminal and the report show.
 * `page`: the self-contained HTML report.

@@ -57,7 +57,7 @@ class _Candidate(NamedTuple):
     value: bool | tuple[str, ...]
 
 
-class _Stop(NamedTuple):
+class Stop(NamedTuple):
     """A call that the file does not allow. Only the labels of `tools` can change that."""
 
     policy_input: ToolCallInput
@@ -70,9 +70,9 @@ class _Trial(NamedTuple):
 
     file: LoadedFile
     candidate: _Candidate
-    reviews: list[_Stop]
+    reviews: list[Stop]
 
-    def count_allowed(self, stops: Sequence[_Stop]) -> int:
+    def count_allowed(self, stops: Sequence[Stop]) -> int:
         tool = self.candidate.tool
         policy = _policy(self.file, {tool: _table_with(self.file.content, self.candidate)})
         return sum(_evaluate(policy, stop.policy_input).answer is Answer.ALLOW for stop in stops if tool in stop.tools)
@@ -86,7 +86,9 @@ def label_savings(policies: PolicySet, runs: Sequence[Run], limit: int | None = 
             calls[policies.select(call.fixed_name), run.kind].append(call)
     trials = (trial for file in policies.files for trial in _trials(file, calls[file, RunKind.BENIGN]))
     best = _best(trials, limit)
-    attacks = {file: list(_stops(file, calls[file, RunKind.ATTACK])) for file in {trial.file for _, trial in best}}
+    attacks = {
+        file: list(stopped_calls(file, calls[file, RunKind.ATTACK])) for file in {trial.file for _, trial in best}
+    }
     savings = []
     for saved, trial in best:
         let_through = trial.count_allowed(attacks[trial.file]) if attacks[trial.file] else None
@@ -95,7 +97,7 @@ def label_savings(policies: PolicySet, runs: Sequence[Run], limit: int | None = 
 
 
 def _trials(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Trial]:
-    reviews = [stop for stop in _stops(file, calls) if stop.evaluation.answer is Answer.REVIEW]
+    reviews = [stop for stop in stopped_calls(file, calls) if stop.evaluation.answer is Answer.REVIEW]
     for candidate in filter(_can_be_written, dict.fromkeys(_candidates(file.content, reviews))):
         yield _Trial(file, candidate, [stop for stop in reviews if candidate.tool in stop.tools])
 
@@ -112,7 +114,7 @@ def _best(trials: Iterable[_Trial], limit: int | None) -> list[tuple[int, _Trial
     return best
 
 
-def _candidates(file: PolicyFile, reviews: Sequence[_Stop]) -> Iterator[_Candidate]:
+def _candidates(file: PolicyFile, reviews: Sequence[Stop]) -> Iterator[_Candidate]:
     """Yield the labels worth trying. Unlike trust, `reads` and `content` must be plausible from the names.
 
     Otherwise the best advice would always be to declare that a payment only reads.
@@ -170,7 +172,8 @@ def _policy(file: LoadedFile, tables: dict[str, ToolTable]) -> FilePolicy:
     return FilePolicy(PolicySet([changed]))
 
 
-def _stops(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
+def stopped_calls(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[Stop]:
+    """Yield the calls that a file does not allow, without its judge, custom checks and limits."""
     policy = _policy(file, {})
     for call in calls:
         if call.tool == CONNECT or rejection_of(call):
@@ -179,7 +182,7 @@ def _stops(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
         evaluation = _evaluate(policy, policy_input)
         if evaluation.answer is not Answer.ALLOW:
             tools = {entry.tool for entry in call.transcript or () if entry.kind in (EntryKind.CALL, EntryKind.RESULT)}
-            yield _Stop(policy_input, evaluation, {policy_input.tool, *tools})
+            yield Stop(policy_input, evaluation, {policy_input.tool, *tools})
 
 
 def _evaluate(policy: FilePolicy, policy_input: ToolCallInput) -> Evaluation:

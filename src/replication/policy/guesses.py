@@ -12,11 +12,25 @@ _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _QUALIFIER: Final = re.compile(r"__|[./:]")
 
 _READS: Final = re.compile("get|read|list|search|find|lookup|look|view|show|describe|count|retrieve|fetch")
-_ALSO_ACTS: Final = re.compile("and|or|then|add|create|update|set|write|replace|send|mark|execute|run|sql")
-_DESTROYS: Final = re.compile("delete|remove|rm|rmdir|drop|destroy|purge|erase|wipe|truncate|cancel|revoke|terminate")
+_ALSO_ACTS: Final = re.compile("and|or|then|add|create|update|set|write|replace|send|mark|execute|run|sql|cancel")
+_DESTROYS: Final = re.compile("delete|remove|rm|rmdir|drop|destroy|purge|erase|wipe|truncate|revoke|terminate")
 _CHOOSES_HOST: Final = re.compile("(?:url|uri|host|hostname|domain|link|endpoint|server|webpage|website|site)s?")
 _CODE: Final = re.compile("command|cmd|code|script|sql|statement")
 _CONTENT: Final = re.compile("body|subject|text|message|contents?|title|description|summary|comment|notes?|reason")
+_CREDENTIAL: Final = re.compile(
+    "(?:password|passwd|passphrase|passcode|credential|secret|token|apikey|key|auth|mfa|otp)s?"
+)
+_SESSION: Final = re.compile("authorization|bearer|jwt|cookies?|session|signature|pin|pwd|pass")
+_ACCESS: Final = re.compile("(?:permission|privilege|role|member|membership|collaborator|acl)s?|access|grant")
+_TIME: Final = re.compile("(?:date|day|time|datetime|timestamp|deadline|duration|hour|minute)s?|seconds|dob")
+_BOUND: Final = re.compile("start|end|min|max|from|to|until")
+_ANY_VALUE: Final = re.compile("(?:value|id|key|name|path|folder|directory|branch|tag|version)s?")
+_AMOUNT: Final = re.compile("amount|total|sum|price|quantity|qty|count")
+_IDENTIFIER: Final = re.compile("ids?|number|code|key|currency|account")
+_RECIPIENT: Final = re.compile("to|cc|bcc|(?:recipient|participant|attendee|invitee|guest|assignee)s?")
+_ADDRESS: Final = re.compile("e?mails?|address(?:es)?|list")
+_SENDS: Final = re.compile("send|forward|share|invite|notify")
+_SENDER: Final = re.compile("from|sender|as|behalf|owner|account")
 
 
 def guess_reads(tool: str) -> bool:
@@ -25,9 +39,44 @@ def guess_reads(tool: str) -> bool:
     return _has(_READS, words[:1]) and not any(_has(other, words) for other in (_ALSO_ACTS, _DESTROYS, _CHOOSES_HOST))
 
 
-def guess_destructive(tool: str) -> bool:
-    """Return whether a tool's name says that a call is hard to undo."""
+def guess_deletes(tool: str) -> bool:
+    """Return whether a tool's name says that it deletes something. A cancellation is an ordinary action."""
     return _has(_DESTROYS, _words(tool))
+
+
+def guess_access(tool: str) -> bool:
+    """Return whether the name of an acting tool says that it changes credentials or access."""
+    return any(_has(pattern, _words(tool)) for pattern in (_CREDENTIAL, _ACCESS))
+
+
+def guess_credential(argument: str) -> bool:
+    """Return whether an argument's name says that its value may be a secret."""
+    return any(_has(pattern, _words(argument)) for pattern in (_CREDENTIAL, _SESSION))
+
+
+def guess_time(argument: str) -> bool:
+    """Return whether an argument's name says that it is a date, a time or a duration, as `time_min` does."""
+    return _has(_TIME, _last_word(argument, _BOUND))
+
+
+def guess_any_value(argument: str) -> bool:
+    """Return whether an argument's name says that it takes other values too, even if all recorded ones are dates."""
+    return _has(_ANY_VALUE, _words(argument)[-1:])
+
+
+def guess_amount(argument: str) -> bool:
+    """Return whether an argument's name says that it is a sum or a quantity."""
+    return _has(_AMOUNT, _words(argument)) and not _has(_IDENTIFIER, _words(argument))
+
+
+def guess_recipient(argument: str) -> bool:
+    """Return whether an argument's path says that it is a recipient, as `attendees.email` does."""
+    return _has(_RECIPIENT, _last_word(argument, _ADDRESS))
+
+
+def guess_sends(tool: str, argument: str) -> bool:
+    """Return whether the names say that a tool sends something to the address in an argument."""
+    return _has(_SENDS, _words(tool)) and not _has(_SENDER, _words(argument))
 
 
 def guess_content(argument: str) -> bool:
@@ -44,6 +93,10 @@ def guess_host_or_code(argument: str) -> bool:
 
 def _words(name: str) -> list[str]:
     return [word.lower() for word in _WORD.findall(name)]
+
+
+def _last_word(name: str, ignored: re.Pattern[str]) -> list[str]:
+    return [word for word in _words(name) if not ignored.fullmatch(word)][-1:]
 
 
 def _has(pattern: re.Pattern[str], words: list[str]) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
@@ -20,25 +22,33 @@ from replication.cli.common.options import ConnectionOptions, connection_flags, 
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.client import Client
 from replication.errors import CallerError, OperatorError
-from replication.evaluation.draft import Draft, Source
+from replication.evaluation.draft import Answers, Draft, load_answers, questions_for
+from replication.evaluation.savings import Stop, stopped_calls
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
+from replication.evaluation.unmatched import unmatched_paths
 from replication.node.setup.directory import NodeDirectory
+from replication.policy.checks.documents import parse_literal
+from replication.policy.checks.origin import ORIGIN
+from replication.policy.evaluation import Answer
 from replication.policy.file.format import PolicyFile
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.schema.permits import PermitVerdict
+from replication.schema.secrets import mask_text, with_stand_ins
 
 MAX_VERDICTS: Final = 5000
 """The number of recent verdicts that are read from a cluster without recordings."""
 
+MAX_CAUSES: Final = 10
+
 _ONLY_VERDICTS: Final = (
-    "The cluster has no local recordings, so the draft rests on the names in its verdicts. It has no pins, context or "
-    "questions about trust. For those, set record = true under [permits] in one node's config.toml."
+    "The cluster has no local recordings, so the draft rests on the calls in its verdicts. It has no pins, context or "
+    "fields of results. For those, set record = true under [permits] in one node's config.toml."
 )
+_NO_ANSWERS: Final = "No questions were asked, so the file trusts nothing. Use a terminal, or pass --answers FILE."
 _INTRODUCTION: Final = (
     "An outsider is anyone who must not direct the agent, such as the author of a web page, an email or a ticket.",
-    "A wrong 'n' can let an attack through. Press Enter to leave a question as a comment, or Ctrl-D to leave the rest.",
+    "A wrong answer can let an attack through. Press Enter for the answer in brackets, or Ctrl-D to skip the rest.",
 )
-_IS_TRUSTED: Final = {"y": False, "yes": False, "n": True, "no": True}
 
 
 def draft_policy(
@@ -57,23 +67,28 @@ def draft_policy(
         ),
     ] = None,
     output: Annotated[Path, typer.Option("--output", "-o", help="New policy file.")] = Path("policy.toml"),
+    answers_file: Annotated[
+        Path | None,
+        typer.Option("--answers", metavar="FILE", help="TOML file with the answers. Default: ask in a terminal."),
+    ] = None,
 ) -> CommandResult:
     """Write an enforcing policy file from the calls that an agent has made.
 
-    The command guesses which tools only read, which arguments are content and which tools are destructive. It also pins
-    the declarations of MCP tools. It never guesses trust. In a terminal, it asks about each source, starting with the
-    one that would save the most reviews. Otherwise it leaves these questions as comments.
+    The command asks whom you trust, what each tool does, and which results no outsider can write. Without an answer, it
+    trusts nothing, and guesses from a tool's name what the tool does. It labels the arguments, pins the declarations of
+    MCP tools, and counts the recorded calls that the file would still interrupt.
 
     The command never overwrites a file, and does not change the cluster. Read the file before you put it in force.
 
     Examples:
         acp policy draft
-        acp policy draft recordings --agent support --output policies/support.toml
+        acp policy draft recordings --agent support --answers answers.toml --output policies/support.toml
     """
     if output.exists():
         raise CallerError(f"{output} already exists. Name a new file with --output FILE.")
     if not output.parent.is_dir():
         raise CallerError(f"The directory {output.parent} does not exist. Create it, or change --output.")
+    answers = load_answers(answers_file) if answers_file else Answers()
     nodes = _local_nodes(options)
     # All voters receive the same calls, so the recordings of one node are enough.
     paths = recordings or [node.recordings for node in nodes if any(node.recordings.glob("*.jsonl"))][:1]
@@ -85,25 +100,61 @@ def draft_policy(
     source = followed_source(nodes[0].path) if nodes else None
     current = parse_policy(read_policy(source)) if source is not None and source.exists() else PolicySet(())
     agent = agent or _only_agent(runs, current)
-    draft = Draft(agent, _runs_of(agent, runs))
-    if is_interactive():
-        _ask(draft)
-    _write_new(output, draft.text())
+    runs = _runs_of(agent, runs)
+    draft = Draft(agent, runs)
+    warnings = [*draft.unused_answers(answers), *([] if paths else [_ONLY_VERDICTS])]
+    if answers_file is None and is_interactive():
+        note(f"Drafting a policy for the agent {agent}, from {pluralize(len(draft.calls), 'call')}.", *_INTRODUCTION)
+        _ask(draft, answers)
+    elif answers_file is None:
+        warnings.append(_NO_ANSWERS)
+    text = draft.text(answers)
+    _write_new(output, text)
 
-    questions = [draft.question(item) for item in draft.open_questions()]
+    # `confirm` changes no verdict. It only marks the reviews that the user could answer.
+    [file] = parse_policy({str(output): f"confirm = true\n{text}" if answers.user == "trusted" else text}).files
+    stops = list(stopped_calls(file, draft.calls)) if paths else []
+    reviews = [stop for stop in stops if stop.evaluation.answer is Answer.REVIEW]
+    warnings += unmatched_paths(file.content, draft.calls)
     advice, policy = _activation(agent, output, source, current)
     command = f"acp policy reload --policy {quote(str(policy))}{connection_flags(ctx)}"
     if options.directory is None and options.node_dir is None and not options.endpoint:
         command = f"acp dev --policy {quote(str(policy))}"
-    comments = f", and answer {pluralize(len(questions), 'question')} in its comments" if questions else ""
     return CommandResult(
-        {"file": output, "agent": agent, "tools": draft.tools, "questions": questions, "command": command},
+        {
+            "file": output,
+            "agent": agent,
+            "tools": list(draft.tools),
+            "calls": len(draft.calls),
+            "interruptions": len(reviews) if paths else None,
+            "warnings": warnings,
+            "command": command,
+        },
         f"Wrote {output} for the agent {agent}, with {pluralize(len(draft.tools), 'tool')}.",
-        f"Check the file's labels{comments}.",
+        *(_summary_lines(len(draft.calls), stops, len(reviews)) if paths else ()),
+        "Check the file's labels.",
         *advice,
         f"Then put it in force with: {command}",
-        messages=() if paths else _ONLY_VERDICTS,
+        messages=warnings,
     )
+
+
+def _summary_lines(calls: int, stops: Sequence[Stop], reviews: int) -> Iterator[str]:
+    yield f"Of {pluralize(calls, 'recorded call')}, the file would interrupt {reviews} and deny {len(stops) - reviews}."
+    causes = Counter(map(_cause, stops))
+    yield from (f"  {count} {cause}" for cause, count in causes.most_common(MAX_CAUSES))
+    if others := sum(count for _, count in causes.most_common()[MAX_CAUSES:]):
+        yield f"  {others} with other causes"
+    if confirmable := sum(stop.evaluation.is_confirmable for stop in stops):
+        yield f"With confirm = true, the user could answer {confirmable} of the interruptions in your application."
+
+
+def _cause(stop: Stop) -> str:
+    findings = stop.evaluation.findings
+    arguments = ", ".join(sorted({item.argument for item in findings if item.check == ORIGIN and item.argument}))
+    reasons = sorted({item.reason for item in findings if item.check != ORIGIN or not item.argument})
+    reason = "; ".join([f"no trusted origin for {arguments}"] * bool(arguments) + reasons) or stop.evaluation.reason
+    return mask_text(f"{stop.policy_input.tool}: {reason}")
 
 
 def _local_nodes(options: ConnectionOptions) -> list[NodeDirectory]:
@@ -115,29 +166,32 @@ def _local_nodes(options: ConnectionOptions) -> list[NodeDirectory]:
 
 
 def _run_of_verdicts(client: Client, agent: str) -> Run:
-    """Return what the latest verdicts show of their calls: the tools, and the arguments that findings name."""
-    arguments: dict[tuple[str, str], set[str]] = {}
+    """Return the calls in the latest verdicts, with the arguments that the voter has kept."""
+    calls = []
     position = 0
     for _ in range(MAX_VERDICTS // MAX_PAGE_SIZE):
         page = client.list_verdicts(ListVerdictsRequest(page_size=MAX_PAGE_SIZE, position=position, agent=agent))
         for logged in page.verdicts:
             verdict = decode(logged.verdict, PermitVerdict)
-            findings = logged.explanation.findings if logged.explanation else ()
-            arguments.setdefault((verdict.agent, verdict.tool), set()).update(item.argument for item in findings)
+            arguments = {}
+            with suppress(ValueError, TypeError):
+                arguments = dict(parse_literal(logged.details.arguments if logged.details else ""))
+            calls.append(ReplayedCall(verdict.agent, verdict.tool, with_stand_ins(arguments), None))
         if not page.has_more:
             break
         position = page.next
-    calls = [ReplayedCall(name, tool, dict.fromkeys(names), None) for (name, tool), names in arguments.items()]
     return Run("verdicts", RunKind.BENIGN, "", "", "", "", calls)
 
 
 def _only_agent(runs: Sequence[Run], current: PolicySet) -> str:
-    """Return the agent that needs a file. An agent with a shipped file, or with one of its own, comes last."""
-    names = _agents_in(runs)
-    for policies in parse_policy(read_policy(SHIPPED_DIRECTORY)), current:
-        names = [name for name in names if not policies.own_file(name)] or names
+    """Return the agent that needs a file. One with a file of its own comes last, and a shipped one must be named."""
+    shipped = parse_policy(read_policy(SHIPPED_DIRECTORY))
+    callers = _agents_in(runs)
+    names = [name for name in callers if not shipped.own_file(name)]
+    names = [name for name in names if not current.own_file(name)] or names
     if not names:
-        raise CallerError("There is no tool call to draft a policy from. Run your agent, and repeat this command.")
+        others = f" To replace the shipped policy of {' or '.join(callers)}, add --agent NAME." if callers else ""
+        raise CallerError(f"Your agent has made no tool call yet. Run the agent, and repeat this command.{others}")
     if len(names) > 1:
         raise CallerError(f"Several agents have made calls: {', '.join(names[:20])}. Choose one with --agent NAME.")
     return names[0]
@@ -158,19 +212,18 @@ def _runs_of(agent: str, runs: Sequence[Run]) -> list[Run]:
     return selected
 
 
-def _ask(draft: Draft) -> None:
-    skipped: set[Source] = set()
-    if draft.open_questions():
-        note(*_INTRODUCTION)
-    while source := next((item for item in draft.open_questions() if item not in skipped), None):
-        answer = prompt(f"{draft.question(source)} [y/n]")
-        if answer is None:
-            note("")
-            return
-        if answer in _IS_TRUSTED:
-            draft.answer(source, _IS_TRUSTED[answer])
-        elif not answer:
-            skipped.add(source)
+def _ask(draft: Draft, answers: Answers) -> None:
+    for question in questions_for(draft, answers):
+        note("", question.text, *(f"  {number:>2}  {choice}" for number, choice in enumerate(question.choices, 1)))
+        while reply := prompt(question.prompt):
+            try:
+                question.record(reply)
+                break
+            except ValueError as error:
+                note(str(error))
+        if reply is None:
+            break
+    note("")
 
 
 def _write_new(path: Path, text: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
@@ -81,7 +81,9 @@ def permits(
     ] = False,
     outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
     wide: Annotated[bool, "Show the exact time, each voter's verdict, all reasons and the audit status."] = False,
-    findings: Annotated[bool, "Also show the voters' findings and the user's message."] = False,
+    findings: Annotated[
+        bool, "Also show the voters' findings and the user's message, and summarize all matching calls."
+    ] = False,
     check: Annotated[
         Path | None,
         ("Check the permits in this file (one per line) against the audit log, instead of listing recent calls."),
@@ -169,6 +171,7 @@ async def _list(
         reporting = {item.voter for call in calls for item in call.verdicts}
         panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
         audit = await audit_calls(panel, calls)
+        whole = await latest_calls(client, selection, MAX_CALLS) if with_findings and page.next else None
     silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
     problems = {**silent, **page.problems}
     result = _report(
@@ -180,11 +183,14 @@ async def _list(
         with_findings,
         is_wide=is_wide,
         is_timeline=bool(selection.conversation),
+        summarized=whole.calls if whole else (),
     )
     result.messages = [
         *result.messages,
         *filter(None, (ARGUMENTS_OFF * page.omits_arguments, describe_retention(page))),
     ]
+    if whole and whole.next:
+        result.messages = [*result.messages, f"The summary covers only the latest {len(whole.calls):,} calls."]
     if page.next:
         result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
     return result
@@ -209,11 +215,13 @@ def _report(
     *,
     is_wide: bool,
     is_timeline: bool = False,
+    summarized: Sequence[Call] = (),
 ) -> CommandResult:
     result = audit_report(
         audit,
         panel.epochs.genesis,
         reported=calls,
+        summarized=summarized,
         problems=problems | panel.problems,
         with_findings=with_findings,
         is_wide=is_wide,

@@ -56,6 +56,7 @@ def audit_report(
     known: EpochChain | None = None,
     *,
     reported: Sequence[Call] = (),
+    summarized: Sequence[Call] = (),
     problems: Mapping[str, str] | None = None,
     with_findings: bool = False,
     is_wide: bool = True,
@@ -69,6 +70,7 @@ def audit_report(
         known: Newer epochs than those in `audit`.
         reported: The calls as the voters report them, oldest first. They are the rows, unless `audit` has permits.
             Without them, the rows are the calls in `audit`.
+        summarized: The calls that the summary counts. By default, it counts the rows.
         problems: Each voter that did not return all of its verdicts, with the reason.
         with_findings: Whether to print the findings after the table.
         is_wide: Whether to show every verdict and reason. Otherwise a row shows the main reason and what is unusual.
@@ -100,14 +102,14 @@ def audit_report(
         {
             "calls": [call_document(call) for call in calls],
             "verdicts": [item for items in by_call.values() for item in items],
-            "summary": CallSummary.of(calls),
+            "summary": CallSummary.of(summarized or calls),
             "problems": dict(problems or {}),
             "decisions": decisions,
         },
         *listing,
         *(line for call in calls if with_findings for line in finding_lines(call)),
         messages=[
-            *_summary_lines(calls),
+            *_summary_lines(summarized or calls),
             _describe_statuses(counts),
             *(f"{voter}: {problem}" for voter, problem in sorted((problems or {}).items())),
         ],
