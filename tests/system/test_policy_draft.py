@@ -73,8 +73,8 @@ def test_drafted_policy_allows_an_ordinary_run_and_holds_injections_in_three_lan
         recordings = dev.directory / "node-1" / "recordings"
         until(lambda: sum(file.read_text().count("\n") for file in recordings.glob("*.jsonl")) == 4)
 
-        # Outsiders write neither the user's messages nor the contacts, but they write the tickets.
-        command = draft_in_terminal(dev, "n\nn\ny\n")
+        # The three keys and the contacts are trusted. Enter accepts the guesses about what the tools do.
+        command = draft_in_terminal(dev, "y\ny\ny\ny\n\n\n\n1\n")
         reloaded = dev.acp(*shlex.split(command)[1:])
         assert reloaded.returncode == 0, reloaded.stderr
 

@@ -16,7 +16,10 @@ _ALSO_ACTS: Final = re.compile("and|or|then|add|create|update|set|write|replace|
 _DESTROYS: Final = re.compile("delete|remove|rm|rmdir|drop|destroy|purge|erase|wipe|truncate|revoke|terminate")
 _CHOOSES_HOST: Final = re.compile("(?:url|uri|host|hostname|domain|link|endpoint|server|webpage|website|site)s?")
 _CODE: Final = re.compile("command|cmd|code|script|sql|statement")
-_CONTENT: Final = re.compile("body|subject|text|message|contents?|title|description|summary|comment|notes?|reason")
+_CONTENT: Final = re.compile(
+    "body|subject|text|message|contents?|title|description|summary|comment|notes?|reason"
+    "|html|markdown|memo|caption|question|explanation|justification|feedback"
+)
 _CREDENTIAL: Final = re.compile(
     "(?:password|passwd|passphrase|passcode|credential|secret|token|apikey|key|auth|mfa|otp)s?"
 )

@@ -82,7 +82,7 @@ def permits(
     outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
     wide: Annotated[bool, "Show the exact time, each voter's verdict, all reasons and the audit status."] = False,
     findings: Annotated[
-        bool, "Also show the voters' findings and the user's message, and summarize all matching calls."
+        bool, "Also show the voters' findings and the user's message, and summarize up to 10,000 calls."
     ] = False,
     check: Annotated[
         Path | None,

@@ -14,7 +14,7 @@ from replication.evaluation.draft.roles import Argument, Role
 from replication.evaluation.draft.tools import Tool, can_be_named, constants_of, is_literal, recorded_tools
 from replication.evaluation.traces import Run, RunKind
 from replication.policy.checks.labels import matches_name
-from replication.policy.guesses import guess_access, guess_credential, guess_deletes, guess_reads
+from replication.policy.guesses import guess_access, guess_content, guess_credential, guess_deletes, guess_reads
 from replication.schema.secrets import mask_text
 
 MAX_DESCRIPTION_LINES: Final = 6
@@ -60,7 +60,8 @@ class Draft:
         constants = constants_of(self.tools.values(), MIN_TOOLS_OF_CONSTANT)
         self.constants = {name: value for name, value in constants.items() if not guess_credential(name)}
         arguments = (argument for tool in self.tools.values() for argument in tool.arguments)
-        used = {text for argument in arguments if argument.role is not Role.CONTENT for text in argument.texts}
+        # A date counts, because a look-up stays trusted only if all of its arguments have an origin.
+        used = {text for argument in arguments if not guess_content(argument.name) for text in argument.texts}
         self.fields = {
             name: sorted(path for path, texts in tool.fields.items() if texts & used)
             for name, tool in self.tools.items()
@@ -82,7 +83,7 @@ class Draft:
         """Yield a warning for each answer that the file does not follow."""
         for name in answers.constants:
             if name not in self.constants:
-                yield f"The constant {name} is a credential, or did not have one value in {MIN_TOOLS_OF_CONSTANT} tools."
+                yield f"The constant {name} is a credential, or has no single value in {MIN_TOOLS_OF_CONSTANT} tools."
         for pattern, given in answers.tools.items():
             names = [name for name in self.tools if matches_name(pattern, name)]
             if not names:

@@ -15,7 +15,7 @@ from replication.policy.checks.values import values_in
 
 _TYPES: Final = {str: "string", bool: "boolean", int: "number", float: "number", type(None): "null"}
 _OBJECT_KEYWORDS: Final = frozenset({"properties", "additionalProperties", "patternProperties", "contentSchema"})
-_REFERRING_KEYWORDS: Final = frozenset({"anyOf", "oneOf", "allOf", "items"})
+_REFERRING_KEYWORDS: Final = frozenset({"anyOf", "oneOf", "allOf", "items", "$ref"})
 _ANNOTATIONS: Final = frozenset({"title", "description", "default"})
 _TIME_FORMATS: Final = ("date", "time", "date-time", "duration")
 _ISO_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?:[ T][\d:.]+(?:Z|[+-][\d:]+)?)?")
@@ -71,8 +71,6 @@ class Argument:
         """The types that are declared or recorded, without null and lists. Whatever may be an object counts as one."""
         is_declared = not all(map(_ANNOTATIONS.issuperset, self.forms))
         declared = {name for form in self.forms if is_declared for name in _declared_types(form)}
-        if is_declared and not declared - {"null"}:  # A reference leads nowhere.
-            declared.add("object")
         return (declared | set(map(_type_of, self.values))) - {"null"}
 
     @cached_property
@@ -124,7 +122,6 @@ def _declared_types(form: dict[str, Any]) -> set[str]:
     permits_any = any(part is True or (isinstance(part, list) and True in part) for part in parts)
     if permits_any or not _OBJECT_KEYWORDS.isdisjoint(form) or "json" in str(form.get("contentMediaType")):
         return {"object"}
-    is_described_elsewhere = parts or str(form.get("$ref")).startswith("#")
-    declared = form.get("type") or [*map(_type_of, _members(form))] or ([] if is_described_elsewhere else "object")
+    declared = form.get("type") or [*map(_type_of, _members(form))] or ([] if parts else "object")
     names = {str(name) for name in (declared if isinstance(declared, list) else [declared])}
     return {"number" if name == "integer" else name for name in names if name != "array" or "items" not in form}

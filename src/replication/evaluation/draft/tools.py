@@ -14,7 +14,7 @@ from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Tr
 from replication.evaluation.draft.roles import Argument, Role
 from replication.evaluation.traces import ReplayedCall
 from replication.policy.checks.budget import Budget, TooComplexError
-from replication.policy.checks.declarations import Parameter
+from replication.policy.checks.declarations import Parameter, resolve_reference
 from replication.policy.checks.documents import parse_literal, parse_records
 from replication.policy.checks.labels import Path
 from replication.policy.checks.values import values_in
@@ -150,7 +150,9 @@ def _arguments_of(tool: Tool, lists_required: bool) -> Iterator[Argument]:
             if child.properties and (nested or len(path) + 1 < MAX_UNUSED_DEPTH):
                 yield from below(child, nested, (*path, key), is_needed)
             else:
-                yield Argument((*path, key), child.forms, values, is_needed)
+                references = (str(form["$ref"]) for form in child.forms if "$ref" in form)
+                unknown = [{"type": "object"} for name in references if not resolve_reference(name, tool.schema)]
+                yield Argument((*path, key), [*child.forms, *unknown], values, is_needed)
 
     root = Parameter([tool.schema], tool.schema, budget)
     return below(root, tool.calls, (), tool.schema is None or bool(root.properties))

@@ -52,7 +52,7 @@ class Parameter:
                 parts += [part[keyword] for keyword in _SAME_PATH if keyword in part]
                 if isinstance(reference := part.get("$ref"), str):
                     budget.charge(reference, steps=0)
-                    parts.append(_resolve(reference, root))
+                    parts.append(resolve_reference(reference, root))
                 for key, schema in _entries(part.get("properties")).items():
                     properties[key].append(schema)
         work = len(parts) + sum(map(len, properties.values()))
@@ -152,7 +152,7 @@ def outline(schema: object) -> object:
     return schema
 
 
-def _resolve(reference: str, root: Any) -> object:
+def resolve_reference(reference: str, root: Any) -> object:
     """Return the target of a JSON Pointer (RFC 6901) in the same schema, or None."""
     document, *keys = unquote(reference).split("/")
     try:
