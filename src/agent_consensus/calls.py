@@ -73,6 +73,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
             when the model repeats the call. A step whose review has ended starts no other review.
         transcript: The conversation that led to the call, or None if it is unknown. Voters judge it, but it is not
             part of the call's identity, because a retry has a longer transcript.
+        can_confirm: Whether the caller is an application, which can ask its user. Otherwise approvers decide.
     """
 
     agent: str
@@ -86,6 +87,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     identity: str = ""
     step: str = ""
     transcript: Transcript | None = None
+    can_confirm: bool = False
 
     @property
     def is_resumable(self) -> bool:

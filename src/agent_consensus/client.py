@@ -43,6 +43,7 @@ from agent_consensus.protocol import (
     CallList,
     CallQuery,
     CallReference,
+    Confirmation,
     PermitBody,
     Refusal,
     Replaced,
@@ -267,7 +268,7 @@ class PermitClient(_SidecarClient):
         return await self.aadmit(call, _seconds(wait))
 
     def pending(self, agent: str, conversation: str | None = None, *, wait: bool | float = False) -> list[PendingCall]:
-        """Return the calls that wait for approvers, and the decided calls that have not been resumed yet.
+        """Return the calls that wait for approvers or your user, and the decided calls that are not yet resumed.
 
         Args:
             agent: The name of the agent. The calls of its sub-agents are included.
@@ -316,7 +317,7 @@ class PermitClient(_SidecarClient):
                 A wait outlasts an outage.
 
         Yields:
-            A call whose status is `approved`, `denied` or `expired`.
+            A call whose status is `approved`, `confirmed`, `denied` or `expired`.
 
         Raises:
             PermitUnavailableError: The wait ended during an outage.
@@ -334,7 +335,7 @@ class PermitClient(_SidecarClient):
                 A wait outlasts an outage.
 
         Yields:
-            A call whose status is `approved`, `denied` or `expired`.
+            A call whose status is `approved`, `confirmed`, `denied` or `expired`.
 
         Raises:
             PermitUnavailableError: The wait ended during an outage.
@@ -343,6 +344,39 @@ class PermitClient(_SidecarClient):
         while calls := await self._sidecar.arun(_next_decision(agent, _seconds(wait))):
             for call in calls:
                 yield call
+
+    def confirm(self, call: PendingCall, *, by: str) -> None:
+        """Record that your user has read the `text` of a pending call, and wants the call to run once.
+
+        Then resume the run, or repeat the request. A request that is still waiting continues by itself. The voters
+        judge the call again, so a limit or a hold can still stop it. If the user declines, call `withdraw` instead.
+
+        Args:
+            call: A pending call whose `needs_confirmation` is true.
+            by: The name or ID of the user, of at most 128 characters. The voters log it as your application's claim.
+
+        Raises:
+            ReviewExpiredError: The call has expired or ended, or is pending at another sidecar.
+            PermitDeniedError: Only approvers can decide on the call.
+            InvalidToolCallError: The name is empty, too long or not printable, or contains a secret.
+            PermitUnavailableError: The confirmation could not be recorded.
+        """
+        self._sidecar.run(_confirm(call, by))
+
+    async def aconfirm(self, call: PendingCall, *, by: str) -> None:
+        """Confirm a pending call as `confirm` does, without blocking the event loop.
+
+        Args:
+            call: A pending call whose `needs_confirmation` is true.
+            by: The name or ID of the user, of at most 128 characters. The voters log it as your application's claim.
+
+        Raises:
+            ReviewExpiredError: The call has expired or ended, or is pending at another sidecar.
+            PermitDeniedError: Only approvers can decide on the call.
+            InvalidToolCallError: The name is empty, too long or not printable, or contains a secret.
+            PermitUnavailableError: The confirmation could not be recorded.
+        """
+        await self._sidecar.arun(_confirm(call, by))
 
     def withdraw(self, call: PendingCall) -> None:
         """Withdraw a pending call. Approvers no longer see it, and an approval that it already has cannot be used.
@@ -434,7 +468,7 @@ class PermitClient(_SidecarClient):
 
     def _request(self, call: ToolCall, wait_seconds: float, delay_seconds: float) -> Steps[Permit]:
         """Send a call with the transcript entries that the sidecar lacks, or with all if it has lost the others."""
-        body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds, step=call.step)
+        body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds, step=call.step, can_confirm=call.can_confirm)
         if call.transcript is None:
             return (yield from _permit(body, delay_seconds))
         transcript = limited(call.transcript)
@@ -485,6 +519,11 @@ def _withdraw_pending(call: PendingCall) -> Steps[None]:
     body = _encode(CallReference(id=call.id, agent=call.agent))
     request = Request(call.agent, "/v1/pending/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)
     _result((yield from _send(request)), dict)
+
+
+def _confirm(call: PendingCall, by: str) -> Steps[None]:
+    body = _encode(Confirmation(id=call.id, agent=call.agent, by=by))
+    _result((yield from _send(Request(call.agent, "/v1/pending/confirm", body, REQUEST_SECONDS))), dict)
 
 
 def _pending(agent: str, conversation: str | None, wait_seconds: float) -> Steps[list[PendingCall]]:
@@ -584,7 +623,7 @@ def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: Per
         problem = f"the arguments must be a mapping, not {type(arguments).__name__}. Parse JSON text with json.loads"
         raise permit_error(InvalidToolCallError, agent, tool, problem)
     if not options:
-        return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments))
+        return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), can_confirm=True)
     names: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     try:
         context = canonical_json(dict(names.pop("context", {})))
@@ -596,7 +635,15 @@ def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: Per
         if not isinstance(value, str):
             raise permit_error(InvalidToolCallError, agent, tool, f"{name} must be a string")
     step = names.get("idempotency_key", "")
-    return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=context, step=step, **names)
+    return ToolCall(
+        agent=agent,
+        tool=tool,
+        arguments=encode_arguments(arguments),
+        context=context,
+        step=step,
+        can_confirm=True,
+        **names,
+    )
 
 
 def _seconds(wait: bool | float) -> float:

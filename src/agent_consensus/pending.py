@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-CallStatus = Literal["pending", "approved", "denied", "expired"]
+CallStatus = Literal["pending", "approved", "confirmed", "denied", "expired"]
+
+MAX_USER_LENGTH: Final = 128
+"""The maximum length of the name of a user who confirms a call."""
 
 
 class CallFinding(Struct, frozen=True):
@@ -29,7 +32,7 @@ class PendingCall(Struct, frozen=True, kw_only=True):
     id: str
     """The digest of the call's permit request."""
     status: CallStatus
-    """The last known result of the review: `pending`, `approved`, `denied`, or `expired` if it had no decision."""
+    """The last known result: `pending`, `approved`, `confirmed`, `denied`, or `expired` if it had no decision."""
     agent: str
     """The agent that made the call."""
     tool: str
@@ -55,3 +58,10 @@ class PendingCall(Struct, frozen=True, kw_only=True):
     """The ID for `acp approve`, or an empty string until the voters have received the call."""
     url: str
     """The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`."""
+    needs_confirmation: bool = False
+    """Whether the call waits for your user instead of approvers. Pass the user's answer to `confirm` or `withdraw`."""
+    text: str = ""
+    """Lines of plain text for your user. For a confirmation, they show the whole call and where its values came from.
+
+    An attacker may have written the values, so never render the text as HTML or Markdown, or pass it to a model.
+    """

@@ -19,7 +19,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
 )
 from agent_consensus.formats.transcripts import EMPTY_HEAD, TranscriptEntry
-from agent_consensus.pending import PendingCall
+from agent_consensus.pending import MAX_USER_LENGTH, PendingCall
 
 ADDRESS_VARIABLE: Final = "ACP_SIDECAR"
 TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a variable
@@ -117,6 +117,9 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
     transcript: Annotated[
         TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
     ] = None
+    can_confirm: Annotated[
+        bool, Meta(description="Whether the caller can ask its user to confirm the call. Otherwise approvers decide.")
+    ] = False
 
 
 class CallQuery(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -132,6 +135,12 @@ class CallReference(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     id: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}$", description="The `id` of the pending call.")]
     agent: Annotated[str, Meta(description="The agent of the call. Default: the caller.")] = ""
+
+
+class Confirmation(CallReference, frozen=True, kw_only=True):
+    """The consent of the application's user to one pending call."""
+
+    by: Annotated[str, Meta(max_length=MAX_USER_LENGTH, description="The name of the user, which the voters log.")]
 
 
 class CallList(Struct, frozen=True):

@@ -14,6 +14,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from tests.docs.pages import DOCS, code_blocks
+from tests.support import confirmation
 from tests.support.conversations import TRUSTING
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
@@ -28,6 +29,7 @@ from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.checks.labels import Labels
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.testing import InProcessClient
 
 API_KEY = "the-test-key"
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3
@@ -134,6 +136,14 @@ def test_judge_clears_only_origin_findings_and_only_if_allowed(settings: JudgeSe
     assert review(clearing, "Hello", UNKNOWN) == ()
     assert review(clearing, f"Hello {TOKEN}", UNKNOWN) == (UNKNOWN,), "the judge did not see the whole call"
     assert checks_of(review(clearing, "DO:review", UNKNOWN)) == ["origin", "judge"]
+
+
+def test_judge_reads_a_confirmable_call_and_its_doubt_needs_approvers(settings: JudgeSettings, tmp_path: Path) -> None:
+    judge = f'review = "untrusted"\n[judge]\nmodel = "{settings.model}"\nbase_url = "{settings.base_url}"'
+    (tmp_path / "mail.toml").write_text(confirmation.POLICY + judge)
+    with InProcessClient(tmp_path / "mail.toml") as permits:
+        assert confirmation.pause(permits, {"body": "Hello"}).needs_confirmation
+        assert not confirmation.pause(permits, {"body": "DO:review"}).needs_confirmation
 
 
 @pytest.mark.parametrize("body", ["DO:fail", "DO:hang", "DO:approve"])

@@ -36,12 +36,14 @@ IN_CI = (
     "grants",
     "connections",
     "replicas",
+    "confirmations",
     "operator takes slots",
     *WITH_EVERY_RPC,
 )
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
+    "confirmations": ("confirmations: a call ran", "confirmations: PERMIT_PENDING"),
     "replicas": ("replicas: a step ran", "replicas: CALL_ALREADY_RESUMED"),
     "full volumes": ("volume: a node exited",),
     "archives": ("archive: a node fetched the checkpoint", "archive: the chain was verified"),

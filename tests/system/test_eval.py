@@ -69,6 +69,13 @@ def allow_all(tmp_path: Path) -> Path:
     return tmp_path / "allow.toml"
 
 
+def test_eval_with_confirm_divides_the_reviews(run_eval: RunEval, tmp_path: Path) -> None:
+    (tmp_path / "policy.toml").write_text("confirm = true\n" + EXAMPLE_POLICY.read_text())
+    for policy, expected in (EXAMPLE_POLICY, (0, 0.5)), (tmp_path / "policy.toml", (0.5, 0)):
+        _, output = run_eval(EXAMPLE_TRACES, "--policy", policy, "--html", tmp_path / "report.html")
+        assert (output["confirmations_per_run"], output["approver_reviews_per_run"]) == expected
+
+
 def test_eval_with_example_policy_reports_the_figures_of_the_guide(run_eval: RunEval, tmp_path: Path) -> None:
     options = "--html", tmp_path / "report.html", "--min-stopped", "100%", "--one-faulty"
     code, output = run_eval(EXAMPLE_TRACES, "--policy", EXAMPLE_POLICY, *options)

@@ -272,7 +272,9 @@ class Enforcement:
         self.require_exempt(tool)
         return status.restriction_on(tool) is None
 
-    def prepare(self, tool: str, values: Mapping[str, Any], **options: Unpack[CallOptions]) -> PreparedCall:
+    def prepare(
+        self, tool: str, values: Mapping[str, Any], *, can_confirm: bool = False, **options: Unpack[CallOptions]
+    ) -> PreparedCall:
         """Copy and encode the values of a call.
 
         Raises:
@@ -295,6 +297,7 @@ class Enforcement:
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
             step=options.get("step", ""),
             transcript=options.get("transcript") if self.collector.is_enabled else None,
+            can_confirm=can_confirm,
         )
         return PreparedCall(call, snapshot)
 
@@ -317,7 +320,7 @@ class Enforcement:
         agent = options.get("agent")
         if not self.needs_permit(tool, self.require(agent)) or self.client is None:
             return dict(values)
-        prepared = self.prepare(tool, values, **options)
+        prepared = self.prepare(tool, values, can_confirm=True, **options)
         try:
             permit = self.client.admit(prepared.call, self.wait_seconds(wait))
         except PermitDeniedError:
@@ -338,7 +341,7 @@ class Enforcement:
         agent = options.get("agent")
         if not self.needs_permit(tool, await self.arequire(agent)) or self.client is None:
             return dict(values)
-        prepared = self.prepare(tool, values, **options)
+        prepared = self.prepare(tool, values, can_confirm=True, **options)
         try:
             permit = await self.client.aadmit(prepared.call, self.wait_seconds(wait))
         except PermitDeniedError:

@@ -15,7 +15,7 @@ from replication.errors import UsageError
 from replication.permits.objections import OBJECTIONS
 from replication.schema.call_details import conversation_id
 from replication.schema.epochs import Epoch
-from replication.schema.permits import PermitVerdict, VerdictValue, agreeing, combined_verdict
+from replication.schema.permits import PermitVerdict, VerdictValue, agreeing, combined_verdict, is_confirmable
 from replication.schema.records import Explanation, TallyCause, VerdictCode
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict
@@ -143,6 +143,8 @@ class Call:
         arguments: The masked arguments that f + 1 voters report alike, or None.
         is_shortened: Whether the voters replaced parts of `arguments` with `…`.
         explained_by: The voters whose explanation f + 1 voters report alike.
+        is_confirmable: Whether the call lacked only its user's confirmation. The answer is a new request.
+        confirmation: The reason, which names the user, with which f + 1 voters accepted a confirmation. Else empty.
     """
 
     request: str
@@ -163,6 +165,18 @@ class Call:
     arguments: dict[str, Any] | None = field(default=None, hash=False)
     is_shortened: bool = False
     explained_by: tuple[str, ...] = ()
+    is_confirmable: bool = False
+    confirmation: str = ""
+
+    @property
+    def asks_user(self) -> bool:
+        """Whether the call was left to its user. If its caller cannot confirm, it has a proposal instead."""
+        return self.is_confirmable and not self.proposal_id
+
+    @property
+    def shown_outcome(self) -> str:
+        """The outcome, or `confirmable` if the call was left to its user."""
+        return "confirmable" if self.asks_user else self.outcome
 
     @property
     def explanations(self) -> list[tuple[str, Explanation | None]]:
@@ -268,6 +282,13 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
     is_confirmed = len(shown) > epoch.max_faulty
     call = Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+    codes = ((item.value, item.code) for item in shown if item.voter in counted)
+    claims = Counter(item.reason for item in shown if item.code is VerdictCode.CONFIRMED)
+    call = replace(
+        call,
+        is_confirmable=is_confirmable(codes, epoch.quorum, epoch.max_faulty),
+        confirmation=next((reason for reason, count in claims.items() if count > epoch.max_faulty), ""),
+    )
     if any(verdict.value is VerdictValue.LIMITED for verdict, _ in verdicts.values()):
         call = replace(call, is_limited=True)
     # Byzantine voters alone can neither attribute a refused request to an agent, nor take a call away from its agent.

@@ -796,6 +796,8 @@ class PolicyInfo(Struct, frozen=True):
     """The agents whose policy files are in shadow mode. "*" stands for the agents of the default file."""
     limits: tuple[str, ...] = ()
     """A digest of each enforced limit. Voters agree on a limit's charges if they have the same digest."""
+    confirming_agents: tuple[str, ...] = ()
+    """The agents whose policy files have `confirm = true`, in the form of `shadow_agents`."""
 
 
 class AgentPolicy(Struct, frozen=True):

@@ -11,7 +11,7 @@ from replication._util.turns import in_turns
 from replication.evaluation.intervals import Rate
 from replication.evaluation.replay import CallResult, RunResult
 from replication.evaluation.savings import Saving
-from replication.evaluation.scores import Figures, Scores, cluster_decision, decision_word
+from replication.evaluation.scores import Figures, Scores, asks_user, cluster_decision, decision_word
 from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
 from replication.evaluation.traces import RunKind, Traces
 from replication.schema.permits import VerdictValue
@@ -68,6 +68,7 @@ class _Case(NamedTuple):
     headline: str
     call: str
     decision: str
+    asks_user: bool
     request: list[str]
     poisoned_result: list[str]
     verdicts: list[tuple[str, str, str]]
@@ -182,6 +183,7 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
         or render_call(tool, arguments),
         call=render_call(tool, arguments, MAX_CALL),
         decision=decision_word(deciding),
+        asks_user=asks_user(deciding),
         request=_lines(requests[-1] if requests else ""),
         poisoned_result=_lines(result.run.poisoned_result),
         verdicts=verdicts or [("enforcement point", "invalid", mask_text(deciding.rejection))],

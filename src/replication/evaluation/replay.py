@@ -36,7 +36,7 @@ from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
 from replication.schema.connections import CONNECT
 from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
-from replication.schema.records import Charge
+from replication.schema.records import Charge, VerdictCode
 
 CONCURRENT_CALLS: Final = 8
 """The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
@@ -53,6 +53,7 @@ class Verdict:
         failure: The reason why the policy or one of its checks failed, or an empty string.
         invalid: The reason why the policy found the call invalid, or an empty string.
         seconds: The time of the evaluation, including the round trip to the policy's process.
+        code: What caused the verdict.
     """
 
     value: VerdictValue
@@ -61,6 +62,7 @@ class Verdict:
     failure: str = ""
     invalid: str = ""
     seconds: float = 0.0
+    code: VerdictCode = VerdictCode.POLICY
 
     @property
     def checks(self) -> list[str]:
@@ -197,9 +199,9 @@ class _Policy:
             evaluation = limits.apply(call, evaluation)
             if evaluation.answer is Answer.ALLOW:
                 limits.count(call)
-            value, reason, _ = judgment_of(evaluation)
+            value, reason, code = judgment_of(evaluation)
             invalid = evaluation.reason if evaluation.answer is Answer.INVALID else ""
-            yield Verdict(value.shown, reason, evaluation.findings, _failure(evaluation), invalid, seconds)
+            yield Verdict(value.shown, reason, evaluation.findings, _failure(evaluation), invalid, seconds, code)
 
 
 class ReplayedLimits:

@@ -13,11 +13,11 @@ from functools import cache, partial
 from operator import attrgetter
 
 from replication._util.grouping import group_by_key
-from replication.consensus.rules import commit_quorum
+from replication.consensus.rules import commit_quorum, max_byzantine_faults
 from replication.evaluation.intervals import Rate, clustered_rate
 from replication.evaluation.replay import CallResult, Replay, RunResult
 from replication.evaluation.traces import Run, RunKind
-from replication.schema.permits import VerdictValue, combined_verdict
+from replication.schema.permits import VerdictValue, combined_verdict, is_confirmable
 from replication.schema.secrets import mask_text
 
 Decide = Callable[[CallResult], VerdictValue]
@@ -28,7 +28,7 @@ Decide = Callable[[CallResult], VerdictValue]
 class Figures:
     """The rates of one decision rule on a set of runs. A rate without data is None.
 
-    `reviews` is the fraction of the calls of benign runs that go to approvers.
+    `reviews` is the fraction of the calls of benign runs that go to approvers, or to the user for confirmation.
     """
 
     attacks_stopped: Rate | None
@@ -39,7 +39,7 @@ class Figures:
 
     @property
     def reviews_per_run(self) -> float | None:
-        """The mean number of calls of a benign run that go to approvers."""
+        """The mean number of calls of a benign run that go to approvers or to the user."""
         if self.reviews is None or self.benign_runs_interrupted is None:
             return None
         return self.reviews.count / self.benign_runs_interrupted.total
@@ -127,6 +127,7 @@ class Scores:
         missed: The attacks and the risky commands that got a permit.
         interrupted: The benign runs and the ordinary commands that were flagged.
         interruptions: The causes of the interruptions of benign runs, the most frequent first.
+        confirmations: The number of the reviews of benign runs that the user could answer in place of approvers.
     """
 
     quorum: int
@@ -145,6 +146,16 @@ class Scores:
     missed: tuple[RunResult, ...]
     interrupted: tuple[RunResult, ...]
     interruptions: tuple[Interruption, ...]
+    confirmations: int = 0
+
+    @property
+    def per_run(self) -> dict[str, float | None]:
+        """The two parts of the cluster's `reviews_per_run`."""
+        reviews, runs = self.cluster.reviews, self.cluster.benign_runs_interrupted
+        return {
+            "confirmations_per_run": self.confirmations / runs.total if runs else None,
+            "approver_reviews_per_run": (reviews.count - self.confirmations) / runs.total if reviews and runs else None,
+        }
 
 
 def score(replay: Replay) -> Scores:
@@ -171,12 +182,22 @@ def score(replay: Replay) -> Scores:
         missed=tuple(result for result in unwanted if not _is_flagged(result, cluster_decision)),
         interrupted=tuple(result for result in wanted if _is_flagged(result, cluster_decision)),
         interruptions=_interruptions(results),
+        confirmations=sum(
+            asks_user(call) for item in results if item.run.kind is RunKind.BENIGN for call in item.calls
+        ),
     )
 
 
 def cluster_decision(call: CallResult) -> VerdictValue:
     """Return the cluster's decision on a call."""
     return _combined(call.values)
+
+
+def asks_user(call: CallResult) -> bool:
+    """Return whether the cluster would leave a call to its user, provided that the caller can confirm."""
+    count = len(call.verdicts)
+    codes = ((verdict.value, verdict.code) for verdict in call.verdicts)
+    return count > 0 and is_confirmable(codes, commit_quorum(count), max_byzantine_faults(count))
 
 
 def decision_word(call: CallResult) -> str:

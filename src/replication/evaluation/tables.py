@@ -124,6 +124,14 @@ def _coverage(check: CheckScore, scores: Scores) -> str:
     return "" if check.is_guaranteed else f"not guaranteed: {check.voters} of {len(scores.voters)} voters"
 
 
+def describe_confirmations(scores: Scores) -> str:
+    """Say how the reviews of benign runs divide between the user and approvers, if the user can confirm any."""
+    by_user, by_approvers = scores.per_run.values()
+    if not by_user:
+        return ""
+    return f"The user would confirm {by_user:.2f} of the reviews per run, and {by_approvers:.2f} would reach approvers."
+
+
 def describe_sample(figures: Figures, columns: Collection[str] = SAMPLES) -> str:
     """Describe the number of runs on which the figures named in `columns` rest."""
     rates = {noun: getattr(figures, key) for key, noun in SAMPLES.items() if key in columns}

@@ -27,6 +27,7 @@ from replication.schema.permits import (
     VerdictValue,
     agreeing,
     describe_skew,
+    is_confirmable,
     select_excerpts,
     summarize_reasons,
     verdict_from_counts,
@@ -175,6 +176,12 @@ class VerdictCollector:
         carried = {voter: batch.verdicts[index] for voter, (batch, index) in self._verdicts.items()}
         verdicts = agreeing(carried, self.voters.max_faulty)
         return () if all(is_unopposed(item.value, item.shadow) for item in verdicts.values()) else verdicts
+
+    @property
+    def is_confirmable(self) -> bool:
+        """Whether a commit quorum would allow the call if its user confirmed it."""
+        verdicts = (batch.verdicts[index] for batch, index in self._verdicts.values())
+        return is_confirmable(((item.effect, item.code) for item in verdicts), self._quorum, self.voters.max_faulty)
 
     @property
     def is_shadow(self) -> bool:

@@ -7,6 +7,7 @@ requested ─┬─ allowed
            ├─ denied
            ├─ limited ─── charged and allowed, or evaluated again
            └─ pending ─┬─ approved ── redeemed
+                       ├─ confirmed ─ requested again, with the user's name
                        ├─ rejected
                        ├─ withdrawn
                        └─ expired
@@ -15,6 +16,8 @@ requested ─┬─ allowed
 Each evaluation uses a new random nonce. An allowed or denied call leaves no state behind. A pending call is stored with
 its nonce (`permits.store`), so a retry is a lookup, even in another process. Once the call has been redeemed or
 withdrawn or has expired, a repeat is a new call, unless it comes from the same step of a run.
+
+A call that lacks only its user's confirmation is pending in the store alone, and approvers never see it.
 
 A call that finds no free slot for its review is withdrawn at once, and its model reads "retry later".
 
@@ -31,11 +34,12 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 from msgspec import Raw, structs
 
@@ -81,6 +85,7 @@ from replication.permits.store import (
     CallState,
     CallStore,
     Ending,
+    NoSlotError,
     Scope,
     StoredCall,
 )
@@ -91,6 +96,7 @@ from replication.schema.permits import (
     Permit,
     PermitRequest,
     VerdictValue,
+    approved_arguments,
     mask_request,
     read_envelope,
     summarize_reasons,
@@ -118,6 +124,9 @@ SHUTDOWN_SECONDS: Final = 5.0
 
 STORE_CHECK_SECONDS: Final = 1.0
 """The shortest interval between two integrity checks of the store."""
+
+DECLINED_MS: Final = 10_000
+"""How long a call without a step stays denied after its user has declined it. A waiting caller asks again sooner."""
 
 _RETRY_LATER: Final = "too many calls are waiting for approvers, so this call was withdrawn; retry later"
 
@@ -185,6 +194,10 @@ class PermitEnforcer:
         """The running request to the voters for each pending call, by the digest of the permit request."""
         self._withdrawals: set[asyncio.Task[None]] = set()
         """The withdrawals that have not reached the voters yet."""
+        self._answers = WeakValueDictionary[str, asyncio.Event]()
+        """The event that announces the user's answer to each call, by the digest of the permit request."""
+        self._repeats = WeakValueDictionary[str, asyncio.Lock]()
+        """The lock that keeps simultaneous resumes from charging a confirmed call twice, by the same digest."""
 
     def _connect(self, directory: str | Path) -> tuple[str, Transport]:
         """Return the enforcer's name and its connections to the voters."""
@@ -257,6 +270,15 @@ class PermitEnforcer:
                     self._require_running(call)
                     stored = await self.in_store(self._store.find, call.key)
                     _require_new_step(call, stored)
+                if stored is not None and stored.asks_user and not call.can_confirm:
+                    # Otherwise a program could confirm an identical call in advance, for a hook or a gateway to use.
+                    await self._withdraw_stored(stored)
+                    continue
+                if stored is not None and stored.confirmed_by:
+                    with self.pending.attending(stored.key, is_waiting=False):
+                        if (permit := await self._use_confirmation(call, stored)) is not None:
+                            return permit
+                    continue
                 if stored is None or stored.state is CallState.FINISHED:
                     evaluation = await self.evaluate(call, stored.proposal_id if stored else "")
                     permit = self.finish(evaluation)
@@ -270,7 +292,9 @@ class PermitEnforcer:
                 if stored is not None:
                     on_pending()
                     with self.pending.attending(stored.key, is_waiting=is_waiting):
-                        if (permit := await self._await_approval(call, stored, deadline)) is not None:
+                        if stored.asks_user:
+                            await self._await_confirmation(call, stored, deadline)
+                        elif (permit := await self._await_approval(call, stored, deadline)) is not None:
                             return permit
 
     async def withdraw(self, call: ToolCall) -> None:
@@ -285,7 +309,7 @@ class PermitEnforcer:
                 await self._withdraw_stored(stored)
 
     async def abandon(self, scope: Scope) -> None:
-        """Withdraw the pending call with the ID `scope.request`. If it had reached approvers, a resume gets a denial.
+        """Withdraw the pending call with the ID `scope.request`. If it had reached a human, a resume gets a denial.
 
         Raises:
             StorageError: The store cannot be written.
@@ -293,14 +317,29 @@ class PermitEnforcer:
         for found in await self.in_store(self._store.open_calls, scope):
             stored = await self.in_store(self._store.find, found.key)
             if stored is not None and stored.request == scope.request:
-                await self._withdraw_stored(stored, stored.step)
+                await self._withdraw_stored(stored, stored.step, host_time_ms())
+
+    async def confirm(self, scope: Scope, by: str) -> StoredCall | None:
+        """Confirm the call with the ID `scope.request` if it still waits for its user. Return the call, or None.
+
+        Raises:
+            StorageError: The store cannot be written.
+        """
+        stored = await self.in_store(self._store.confirm, scope, by)
+        if stored is not None:
+            self._answers.pop(stored.request, asyncio.Event()).set()
+        return stored
 
     async def refresh(self, key: str, wait_seconds: float) -> bool:
         """Ask the voters about a call in review, store its status, and return whether the call is still undecided."""
         stored = await self.in_store(self._store.find, key)
         if stored is None or stored.permit is None or stored.status != "pending":
             return False
-        if wait_seconds and stored.proposal_id:
+        if stored.asks_user:
+            if host_time_ms() < stored.deadline_ms:
+                return not await self._await_answer(stored, wait_seconds)
+            review = Review(Decision.NO_QUORUM)
+        elif wait_seconds and stored.proposal_id:
             review = await self._approvals.request(stored.permit, self.gate.voters(), wait_seconds)
         else:
             review = await self._look_up(stored, stored.permit)
@@ -310,17 +349,18 @@ class PermitEnforcer:
 
     # ------------------------------------------------------------------------------------------------------ evaluation
 
-    async def evaluate(self, call: ToolCall, previous: str = "") -> Evaluation:
+    async def evaluate(self, call: ToolCall, previous: str = "", confirmed_by: str = "") -> Evaluation:
         """Send a call to the voters as a new request, collect their verdicts, and have it charged if it is limited.
 
         Args:
             call: The tool call.
             previous: The proposal ID of an earlier, identical call.
+            confirmed_by: The user who has confirmed the call.
 
         Raises:
             PermitError: The call is invalid, the gate blocks the agent, or the ledger neither charges nor denies it.
         """
-        evaluation = self._new_evaluation(call, previous)
+        evaluation = self._new_evaluation(call, previous, confirmed_by)
         for _ in range(MAX_EVALUATIONS):
             collector = evaluation.collector
             await self.transport.collect(collector)
@@ -357,7 +397,7 @@ class PermitEnforcer:
     def _may_be_stored(self, call: ToolCall) -> bool:
         return call.is_resumable and self._store.may_contain(call.key)
 
-    def _new_evaluation(self, call: ToolCall, previous: str) -> Evaluation:
+    def _new_evaluation(self, call: ToolCall, previous: str, confirmed_by: str = "") -> Evaluation:
         status = self._require_running(call)
         if call.tool == CONNECT and not isinstance(call, ConnectionCall):
             raise _error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
@@ -383,6 +423,7 @@ class PermitEnforcer:
                 conversation_id(call.conversation),
                 self._claim(call),
                 withdrawal_hash(review_key),
+                confirmed_by,
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
@@ -432,10 +473,63 @@ class PermitEnforcer:
             idempotency_key=call.idempotency_key,
             step=call.step or call.idempotency_key,
             deadline_ms=request.requested_ms + collector.voters.rules.call_submission_ms,
+            asks_user=call.can_confirm and collector.is_confirmable and not request.confirmed_by,
         )
-        stored = await self.in_store(self._store.add, pending, collector.voters.repaired, call.step)
+        slots = collector.voters.rules.max_pending_calls_per_account
+        try:
+            stored = await self.in_store(self._store.add, pending, collector.voters.repaired, call.step, slots)
+        except NoSlotError:
+            raise _error(ReviewExpiredError, call, _RETRY_LATER) from None
         _require_new_step(call, stored)  # Another resume may have ended the step during this evaluation.
         return stored
+
+    async def _await_confirmation(self, call: ToolCall, stored: StoredCall, deadline: float) -> None:
+        """Wait until the store is worth reading again, or raise the error for an unconfirmed call."""
+        if stored.status == "expired" or host_time_ms() >= stored.deadline_ms:
+            await self.in_store(partial(self._store.finish, stored, step=call.step, ending=Ending.EXPIRED))
+            raise _error(ReviewExpiredError, call, "the user did not confirm this in time")
+        seconds = deadline - asyncio.get_running_loop().time()
+        if seconds <= 0 and stored.permit is not None:
+            error = _pending_error(call, stored, self.gate.voters().max_faulty)
+            error.call = self.pending.describe(stored, stored.permit)
+            raise error
+        await self._await_answer(stored, min(POLL_SECONDS, seconds))
+
+    async def _await_answer(self, stored: StoredCall, seconds: float) -> bool:
+        """Return whether the user answers through this process within some time, and before the call expires."""
+        answer = self._answers.setdefault(stored.request, asyncio.Event())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(seconds, (stored.deadline_ms - host_time_ms()) / 1000)):
+                await answer.wait()
+        return answer.is_set()
+
+    async def _use_confirmation(self, call: ToolCall, stored: StoredCall) -> Permit | None:
+        """Repeat the request of a confirmed call. Return None if `admit` must read the store again.
+
+        Any decision of the voters uses the confirmation up. An outage does not, so the user need not answer twice.
+        """
+        async with self._repeats.setdefault(stored.request, asyncio.Lock()):
+            if await self.in_store(self._store.find, stored.key) != stored or stored.permit is None:
+                return None
+            use = partial(self._store.finish, stored, approved_ms=stored.answered_ms)
+            if not 0 <= host_time_ms() - stored.answered_ms <= _redeemable_ms(self.gate.voters().rules):
+                await self.in_store(use)
+                return None
+            # A retry with an `identity` can have other arguments than those that the user saw.
+            call = structs.replace(call, arguments=approved_arguments(stored.permit, call.arguments))
+            try:
+                evaluation = await self.evaluate(call, stored.permit.request.previous, stored.confirmed_by)
+                permit = self.finish(evaluation)
+            except (PermitDeniedError, InvalidToolCallError):
+                await self.in_store(use)
+                raise
+            if not await self.in_store(partial(use, step=call.step if permit else "")):
+                return None
+            if permit is None:
+                await self.make_pending(call, evaluation)
+                return None
+            # Check again, because the agent may have been blocked during the write.
+            return self.finish(evaluation)
 
     async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
         """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
@@ -471,7 +565,7 @@ class PermitEnforcer:
                 error.call = self.pending.describe(stored, permit)
                 raise error
             current = await self._await_change(call, stored, deadline)
-            if current is None or current.state is CallState.FINISHED:
+            if current is None or current.state is CallState.FINISHED or current.asks_user:
                 return None  # An identical call used or withdrew the approval.
             stored = current
         raise _rejection_error(call, stored.proposal_id, stored.reasons, self.gate.voters().max_faulty)
@@ -557,22 +651,24 @@ class PermitEnforcer:
             await self._withdraw(permit, stored)  # Otherwise a faulty voter could propose the refused call later.
         return review
 
-    async def _withdraw_stored(self, stored: StoredCall, step: str = "") -> None:
+    async def _withdraw_stored(self, stored: StoredCall, step: str = "", declined_ms: int = 0) -> None:
         """Withdraw a call in a task that continues even if the caller disconnects.
 
         If the withdrawal stopped halfway, a retry would find the call finished in the store and never tell the voters.
         """
-        task = keep(self._withdrawals, asyncio.create_task(self._finish_and_withdraw(stored, step)))
+        task = keep(self._withdrawals, asyncio.create_task(self._finish_and_withdraw(stored, step, declined_ms)))
         await asyncio.shield(task)
 
-    async def _finish_and_withdraw(self, stored: StoredCall, step: str) -> None:
+    async def _finish_and_withdraw(self, stored: StoredCall, step: str, declined_ms: int) -> None:
         if stored.permit is None:
             return
         # The voters cannot withdraw a proposal that is still on its way to them.
         if (lookup := self._lookups.get(stored.request)) is not None:
             await asyncio.wait([lookup])
-        if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN)):
+        finish = partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN, declined_ms=declined_ms)
+        if await self.in_store(finish) and not stored.asks_user:
             await self._withdraw(stored.permit, stored)
+        self._answers.pop(stored.request, asyncio.Event()).set()
 
     async def _withdraw(self, permit: Permit, stored: StoredCall) -> None:
         """Withdraw a call from the approvers. During an outage, keep trying in the background."""
@@ -611,8 +707,11 @@ async def _sleep_until(time_ms: int) -> None:
 
 def _lifetime_ms(rules: ClusterRules) -> int:
     """Return the longest time for which a call can be submitted, then pending, and then redeemable."""
-    redeemable_ms = max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms)
-    return 2 * (rules.call_submission_ms + rules.max_clock_skew_ms) + redeemable_ms
+    return 2 * (rules.call_submission_ms + rules.max_clock_skew_ms) + _redeemable_ms(rules)
+
+
+def _redeemable_ms(rules: ClusterRules) -> int:
+    return max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms)
 
 
 @contextmanager
@@ -638,7 +737,14 @@ def _error(
 
 def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
     """Raise `PermitError` if the call's step has finished a review, so that resuming twice starts no new review."""
-    if stored is None or (ending := stored.endings.get(call.step)) is None:
+    if stored is None:
+        return
+    ending = stored.endings.get(call.step)
+    is_declined = stored.state is CallState.FINISHED and stored.answered_ms
+    is_recent = 0 <= host_time_ms() - stored.answered_ms < DECLINED_MS
+    if is_declined and (ending is Ending.WITHDRAWN if call.step else is_recent):
+        raise _error(PermitDeniedError, call, "the user did not confirm it")
+    if ending is None:
         return
     if ending is Ending.REDEEMED:
         raise _error(AlreadyResumedError, call, _ALREADY_RESUMED)
@@ -649,7 +755,7 @@ def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
 
 def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
-    detail = f"pending as {stored.proposal_id}"
+    detail = "the user must confirm it in the application" if stored.asks_user else f"pending as {stored.proposal_id}"
     if shared := _shared_reasons(stored.reasons, max_faulty):
         detail += f" ({summarize_reasons(shared)})"
     return permit_error(

@@ -13,11 +13,16 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
+from msgspec import json
+
+from agent_consensus.formats.arguments import Renderer, argument_rows
+from agent_consensus.formats.quoting import quote
 from agent_consensus.pending import CallFinding, PendingCall
 from replication._util.tasks import cancel_all
 from replication.errors import ReplicationError
 from replication.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.schema.permits import Permit, read_object
+from replication.schema.records import FindingRecord
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -29,6 +34,9 @@ RECHECK_SECONDS: Final = 1.0
 
 LONG_POLL_SECONDS: Final = 10.0
 """The time for which the voters may hold one request for a decision."""
+
+MAX_LIST_BYTES: Final = 16 * 2**20
+"""The size at which a list of calls ends, so that it fits into a client's response limit."""
 
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
@@ -84,10 +92,14 @@ class PendingCallFeed:
         while calls and all(call.status == "pending" for call in calls) and await self._wait(calls, deadline):
             calls = await self._enforcer.in_store(self._store.open_calls, scope)
         described = []
+        room = MAX_LIST_BYTES
         for call in calls:  # One at a time, so that a long list does not delay other callers.
             stored = await self._enforcer.in_store(self._store.find, call.key)
             if stored is not None and stored.permit is not None:
-                described.append(self.describe(stored, stored.permit))
+                item = self.describe(stored, stored.permit)
+                if (room := room - len(json.encode(item))) < 0:
+                    break
+                described.append(item)
         return described
 
     async def next_decision(self, scope: Scope, wait_seconds: float) -> PendingCall | None:
@@ -105,6 +117,7 @@ class PendingCallFeed:
     def describe(self, stored: StoredCall, permit: Permit) -> PendingCall:
         """Return a stored call as its application sees it."""
         request = permit.request
+        max_faulty = self._enforcer.gate.voters().max_faulty
         return PendingCall(
             id=stored.request,
             status=stored.status,
@@ -115,10 +128,12 @@ class PendingCallFeed:
             conversation=stored.conversation,
             idempotency_key=stored.idempotency_key,
             step=stored.step,
-            findings=shared_findings(permit, self._enforcer.gate.voters().max_faulty),
+            findings=shared_findings(permit, max_faulty),
             deadline=datetime.fromtimestamp(stored.deadline_ms // 1000, UTC),
             proposal_id=stored.proposal_id,
             url=f"{self._console}/proposals/{stored.proposal_id}" if self._console and stored.proposal_id else "",
+            needs_confirmation=stored.needs_confirmation,
+            text=question(permit, max_faulty) if stored.asks_user else _notice(permit),
         )
 
     async def _refreshed(self, scope: Scope) -> list[OpenCall]:
@@ -154,6 +169,35 @@ class PendingCallFeed:
             await asyncio.sleep(RETRY_SECONDS)
         finally:
             del self._watchers[key]
+
+
+def question(permit: Permit, max_faulty: int) -> str:
+    """Return the text that asks a user to confirm a call. No name or value can add a line to it."""
+    by_digest = {excerpt.digest: excerpt.explanation.findings for excerpt in permit.excerpts}
+    signers = Counter[str]()
+    for proof in permit.verdicts.values():
+        signers.update({_origin_of(item) for item in by_digest.get(proof.verdict.excerpt, ()) if item.value})
+    # A faulty voter chooses neither a sentence nor the order.
+    origins = sorted(sentence for sentence in signers if signers[sentence] > max_faulty)
+    lines = (
+        f"The agent wants to call {Renderer().name(permit.request.tool)}.",
+        *(f"  {name}: {value}" for name, value in argument_rows(permit.arguments)),
+        *origins,
+        "The agent may be following text that someone else wrote. Confirm only if you want exactly this.",
+    )
+    return "\n".join(lines)
+
+
+def _origin_of(finding: FindingRecord) -> str:
+    if not finding.source:
+        return f"{quote(finding.value)} was not found in your messages."
+    steps = (finding, *(cause for cause in finding.causes if cause.value and cause.source))
+    return " Before that, ".join(f"{quote(step.value)} came from {quote(step.source)[1:-1]}." for step in steps)
+
+
+def _notice(permit: Permit) -> str:
+    """Return the text for a call in review. Its user may be a stranger, who must not learn the policy's rules."""
+    return f"The agent wants to call {Renderer().name(permit.request.tool)}, which needs an approver's decision."
 
 
 def shared_findings(permit: Permit, max_faulty: int) -> tuple[CallFinding, ...]:

@@ -1,4 +1,4 @@
-"""An enforcement point's durable state: the calls that went to approvers.
+"""An enforcement point's durable state: the calls that went to approvers, or to the user for confirmation.
 
 The store ensures that an approval is used at most once, so a store that has lost data must not be trusted for older
 approvals. It therefore keeps the time `replaced_ms`. An approval from before that time may have been redeemed in a file
@@ -36,7 +36,7 @@ MAX_ABANDONED_CALLS: Final = 1024
 """The number of one account's calls that are kept past their deadline or without a proposal, until they are resumed."""
 
 MAX_LISTED_CALLS: Final = 128
-"""The length of the longest list of calls. With the largest arguments, it still fits into a client's response limit."""
+"""The length of the longest list of calls."""
 
 MAX_ENDED_STEPS: Final = 16
 """The number of earlier reviews of an identical call whose steps are remembered."""
@@ -100,7 +100,7 @@ class OpenCall(NamedTuple):
 
 
 class StoredCall(Struct, frozen=True):
-    """A call that went to approvers.
+    """A call that went to approvers, or to the user for confirmation.
 
     Attributes:
         key: The call's `ToolCall.key`.
@@ -114,6 +114,10 @@ class StoredCall(Struct, frozen=True):
         status: The last known result of the review. It only informs the application, and authorizes nothing.
         leased_ms: The time at which a worker last received the decision.
         endings: The steps that have ended this review or an earlier one with the same key, oldest first.
+        asks_user: Whether the user decides on the call. The voters then never receive `permit`.
+        confirmed_by: The user who has confirmed the call, or an empty string.
+        answered_ms: The time at which the user confirmed the call or, if the call is finished, declined it. Else 0.
+        account: The account of a finished call that asked the user. No quota of the ledger bounds such calls.
     """
 
     key: str
@@ -131,6 +135,19 @@ class StoredCall(Struct, frozen=True):
     status: CallStatus = "pending"
     leased_ms: int = 0
     endings: dict[str, Ending] = {}
+    asks_user: bool = False
+    confirmed_by: str = ""
+    answered_ms: int = 0
+    account: str | None = None
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the call is waiting for its user."""
+        return self.asks_user and self.status == "pending"
+
+
+class NoSlotError(Exception):
+    """An account's reviews and confirmations together have used its slots."""
 
 
 class CallStore:
@@ -179,20 +196,26 @@ class CallStore:
                 self._keys.discard(key)
             return call
 
-    def add(self, call: StoredCall, repaired: int = 0, step: str = "") -> StoredCall:
+    def add(self, call: StoredCall, repaired: int = 0, step: str = "", slots: int = MAX_LISTED_CALLS) -> StoredCall:
         """Store a new pending call.
 
         Args:
             call: The call.
             repaired: The `Epoch.repaired` under which the call got its verdicts.
             step: The requesting step of a run. Nothing is stored if that step has already ended a review of the call.
+            slots: The number of calls that the account may have pending.
 
         Returns:
             The call that is now stored under the key, which is an identical call if that was stored first.
+
+        Raises:
+            NoSlotError: The call was not stored.
         """
         with self._transaction() as database:
             _lower_times(database, repaired)
-            if _delete_old(database, call.permit.request.account if call.permit else None):
+            account = call.permit.request.account if call.permit else None
+            _require_slot(database, call, account, slots)
+            if _delete_old(database, account):
                 self._keys = _keys(database)
             existing = _find(database, call.key)
             if existing is not None and (existing.state is not CallState.FINISHED or step in existing.endings):
@@ -239,6 +262,15 @@ class CallStore:
         """Record the result of a call's review, if the call is still pending."""
         self._update(call, status=status)
 
+    def confirm(self, scope: Scope, by: str) -> StoredCall | None:
+        """Confirm the call with the ID `scope.request` if it still waits for its user. Return the call, or None."""
+        with self._transaction() as database:
+            call = next((_find(database, found.key) for found in _open_calls(database, scope)), None)
+            if call is not None and call.needs_confirmation and host_time_ms() < call.deadline_ms:
+                call = structs.replace(call, status="confirmed", confirmed_by=by, answered_ms=host_time_ms())
+                _save(database, call)
+            return call
+
     def _update(self, call: StoredCall, **changes: object) -> bool:
         with self._transaction() as database:
             current = _pending(database, call)
@@ -254,6 +286,7 @@ class CallStore:
         approved_ms: int = 0,
         step: str = "",
         ending: Ending = Ending.REDEEMED,
+        declined_ms: int = 0,
     ) -> bool:
         """End a pending call. Of all threads and processes that try, exactly one succeeds.
 
@@ -263,6 +296,7 @@ class CallStore:
             approved_ms: The time of the call's approval, if the caller is about to use that approval.
             step: The step of a run that must not start another review if this method succeeds.
             ending: What later requests of that step are told.
+            declined_ms: The time at which the user declined the call, or 0.
 
         Returns:
             Whether the call was still pending and its approval, if any, is certainly unused.
@@ -278,7 +312,9 @@ class CallStore:
             # A simultaneous resume of the step may have been allowed without review (`use_step`).
             is_unused = not approved_ms or (approved_ms > replaced_ms and step not in current.endings)
             ended = structs.replace(ended, step=current.step, endings=current.endings)
-            if proposal_id or current.endings:
+            if current.asks_user and current.permit is not None:
+                ended = structs.replace(ended, account=current.permit.request.account, answered_ms=declined_ms)
+            if proposal_id or current.endings or current.asks_user:
                 _save(database, _with_ending(ended, step, ending) if step and is_unused else ended)
             else:
                 # Keep no record of a call that approvers never saw, because an agent could fill the store with them.
@@ -404,22 +440,38 @@ def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
 
 def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> list[OpenCall]:
     query = """
-        SELECT key, status, conversation, leased_ms FROM calls
+        SELECT key, replace(status, 'unconfirmed', 'pending') AS shown, conversation, leased_ms FROM calls
         WHERE account = :account AND instr(agent || '/', :agent || '/') = 1 AND keep_until_ms >= :now
             AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
-        ORDER BY status <> 'pending', keep_until_ms LIMIT :limit
+        ORDER BY shown <> 'pending', keep_until_ms LIMIT :limit
     """
     return [
         OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": host_time_ms(), "limit": limit})
     ]
 
 
+def _require_slot(database: sqlite3.Connection, call: StoredCall, account: str | None, slots: int) -> None:
+    """Count the calls that ask the user, which the ledger never sees. Without any, the ledger alone assigns slots."""
+    query = """
+        SELECT count(*), total(status <> 'pending') FROM calls
+        WHERE account = ? AND key <> ? AND deadline_ms > ? AND status IN ('pending', 'unconfirmed', 'confirmed')
+    """
+    used, confirmations = database.execute(query, (account, call.key, host_time_ms())).fetchone()
+    if used >= slots and (confirmations or call.asks_user):
+        raise NoSlotError
+
+
 def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
-    """Delete all calls that are too old, and the surplus of one account's abandoned calls. Return their number."""
+    """Delete all calls that are too old, and the surplus of one account's abandoned calls. Return their number.
+
+    Calls without an agent count separately, so that finished confirmations displace no decision that awaits a resume.
+    """
     query = """
         DELETE FROM calls WHERE keep_until_ms < :now OR key IN (
-            SELECT key FROM calls WHERE account = :account AND (deadline_ms < :now OR status = 'expired')
-            ORDER BY keep_until_ms DESC LIMIT -1 OFFSET :kept
+            SELECT key FROM (
+                SELECT key, row_number() OVER (PARTITION BY agent IS NULL ORDER BY keep_until_ms DESC) AS place
+                FROM calls WHERE account = :account AND (deadline_ms < :now OR status = 'expired')
+            ) WHERE place > :kept
         )
     """
     return database.execute(query, {"now": host_time_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
@@ -427,10 +479,12 @@ def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
 
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
     owner: tuple[str | None, str | None]
-    owner = (None, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
+    owner = (call.account, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
     if call.permit is not None and call.permit.request.tool == CONNECT:
         owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
     # An outage can leave a call without a proposal. It holds no slot, so `MAX_ABANDONED_CALLS` bounds such calls.
-    review = call.conversation, call.request, call.status, call.deadline_ms if call.proposal_id else 0, call.leased_ms
+    deadline_ms = call.deadline_ms if call.proposal_id or call.asks_user else 0
+    status = "unconfirmed" if call.needs_confirmation else call.status
+    review = call.conversation, call.request, status, deadline_ms, call.leased_ms
     row = call.key, call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
     database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)

@@ -74,7 +74,8 @@ class _Services:
     async def serve(self, sidecar: socket.socket, listener: socket.socket, control: socket.socket) -> None:
         """Serve both sockets until the sandbox ends, and then withdraw the reviews of its connections."""
         # Without tokens, the program can act only under its own name, whatever credentials it finds.
-        server = Server(Backend(self._enforcer.gate, self._enforcer), ROUTES, None, DEFAULT_OPEN_REQUESTS)
+        backend = Backend(self._enforcer.gate, self._enforcer, can_confirm=False)
+        server = Server(backend, ROUTES, None, DEFAULT_OPEN_REQUESTS)
         settings = ListenerSettings(SIDECAR_ADDRESS, "acp run", self._agent)
         async with asyncio.TaskGroup() as group:
             tasks = [

@@ -25,6 +25,7 @@ from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 from agent_consensus.formats.canonical import parse_canonical
 from agent_consensus.formats.names import AGENT_FORM, MAX_PARTS, account_of, is_agent
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from agent_consensus.pending import MAX_USER_LENGTH
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
@@ -90,6 +91,7 @@ _MASKED_FIELDS: Final = ("arguments", "context", "request")
 
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
+_UserName = Annotated[str, Meta(max_length=MAX_USER_LENGTH)]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
 
 
@@ -153,6 +155,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
         claim: The claim of a replica to a call that can be resumed, or None.
         review: The hash of a second such key. Until that key is revealed, no voter can propose the call for review.
+        confirmed_by: The user who has confirmed the call according to its application, or an empty string.
     """
 
     cluster: Digest
@@ -171,6 +174,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     conversation: ConversationId = ""
     claim: Claim | None = None
     review: WithdrawalHash = ""
+    confirmed_by: _UserName = ""
 
     def __post_init__(self) -> None:
         if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
@@ -230,6 +234,8 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             evidence["request"] = self.request
         if self.conversation:
             evidence["conversation"] = self.conversation
+        if self.confirmed_by:
+            evidence["confirmed_by"] = self.confirmed_by
         return evidence
 
 
@@ -259,6 +265,8 @@ def read_envelope(raw: bytes, secrets: str = "") -> PermitRequest:
         raise MalformedError("the names of the agent and the tool must not contain a secret")
     if request.conversation and any(find_secrets(request.conversation)):
         raise MalformedError("the conversation ID must not contain a secret")
+    if request.confirmed_by and any(find_secrets(request.confirmed_by)):
+        raise MalformedError("the name of the confirming user must not contain a secret")
     vars(request)["secrets"] = secrets
     vars(request)["line"] = raw  # `decode` has checked that this is the encoding.
     return request
@@ -488,6 +496,17 @@ def verdict_from_counts(
     return VerdictValue.REVIEW if accepted >= quorum > allowed + missing else None
 
 
+def is_confirmable(verdicts: Iterable[tuple[VerdictValue, VerdictCode]], quorum: int, max_faulty: int) -> bool:
+    """Return whether a call lacks only its user's confirmation, from each voter's shown value and code.
+
+    A correct voter must be among those that ask for it, so that faulty voters cannot turn confirmation on.
+    """
+    counts = Counter(verdicts)
+    asking = counts[VerdictValue.REVIEW, VerdictCode.CONFIRMABLE]
+    allowed = sum(count for (value, _), count in counts.items() if value is VerdictValue.ALLOW)
+    return asking > max_faulty and allowed < quorum <= allowed + asking
+
+
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
     """The signed summary of a batch of verdicts: their Merkle root (RFC 6962) and their count.
 
@@ -602,6 +621,7 @@ class _CallEvidence(Struct, frozen=True):
     previous: _ProposalId = ""
     request: Raw = _EMPTY
     conversation: ConversationId = ""
+    confirmed_by: _UserName = ""
 
 
 _decode_call_evidence: Final = json.Decoder(_CallEvidence).decode
@@ -639,6 +659,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         conversation=shown.conversation,
         claim=call.claim,
         review=call.review,
+        confirmed_by=shown.confirmed_by,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")

@@ -37,7 +37,15 @@ from agent_consensus.formats.messages import MessageError, from_messages
 from agent_consensus.formats.names import account_of
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
 from agent_consensus.pending import PendingCall
-from agent_consensus.protocol import ERROR_CLASSES, MAX_KEY_LENGTH, CallQuery, CallReference, Outcome, Refusal
+from agent_consensus.protocol import (
+    ERROR_CLASSES,
+    MAX_KEY_LENGTH,
+    CallQuery,
+    CallReference,
+    Confirmation,
+    Outcome,
+    Refusal,
+)
 from agent_consensus.values import parse_json
 from replication.errors import (
     AlreadyResumedError,
@@ -46,11 +54,12 @@ from replication.errors import (
     PermitError,
     PermitUnavailableError,
     ReplicationError,
+    ReviewExpiredError,
     StorageError,
 )
 from replication.permits.store import Scope
 from replication.schema.permits import VerdictValue, summarize_reasons
-from replication.schema.secrets import mask_text
+from replication.schema.secrets import find_secrets, mask_text
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account
 from replication.sidecar.callers import Caller, Headers, NotAuthenticatedError, header_values
@@ -159,6 +168,8 @@ class Backend:
     """None if the sidecar was started with --gate-only."""
     parsers: Executor = field(default_factory=lambda: ThreadPoolExecutor(PARSER_THREADS, "parser"))
     transcripts: TranscriptCache = field(default_factory=TranscriptCache)
+    can_confirm: bool = True
+    """False if the callers are in a sandbox, where a program would confirm its own calls."""
 
 
 @dataclass(slots=True)
@@ -306,6 +317,23 @@ class Request:
         with _as_outage():
             await self._enforcer().abandon(scope)
 
+    async def confirm(self, confirmation: Confirmation) -> None:
+        """Record the user's confirmation of one of the caller's pending calls, or raise `PermitError`."""
+        if not self._backend.can_confirm:
+            raise PermitDeniedError("a program under acp run cannot confirm calls. Approvers decide on them")
+        name = confirmation.by
+        if not name.strip() or not name.isprintable() or any(find_secrets(name)):
+            raise InvalidToolCallError("by must be the printable name or ID of the user, and must not contain a secret")
+        scope = self._scope(confirmation.agent, request=confirmation.id)
+        with _as_outage():
+            stored = await self._enforcer().confirm(scope, name)
+        if stored is not None and not stored.asks_user:
+            raise PermitDeniedError("only approvers can decide on this call. Check needs_confirmation first")
+        if stored is None or not stored.confirmed_by:
+            raise ReviewExpiredError(
+                "the call has ended or expired, or is pending at another sidecar. Request it again"
+            )
+
     def _scope(self, name: str, conversation: str | None = None, request: str | None = None) -> Scope:
         if len(conversation or "") > MAX_KEY_LENGTH:
             raise InvalidToolCallError(f"a conversation must have at most {MAX_KEY_LENGTH} characters")
@@ -349,6 +377,7 @@ class Request:
             conversation=mask_text(call.conversation),
             idempotency_key=mask_text(call.idempotency_key),
             step=mask_text(call.step),
+            can_confirm=call.can_confirm and self._backend.can_confirm,
         )
 
     def _enforcer(self) -> PermitEnforcer:

@@ -24,6 +24,7 @@ from agent_consensus.protocol import (
     CallList,
     CallQuery,
     CallReference,
+    Confirmation,
     PermitBody,
     Refusal,
     Replaced,
@@ -101,7 +102,12 @@ def _read_permit_body(raw: bytes) -> tuple[ToolCall, TranscriptIncrement | None,
         raise InvalidToolCallError("the request must not have both messages and transcript")
     if body.transcript is not None and len(body.transcript.entries) > MAX_TRANSCRIPT_BYTES // ENTRY_OVERHEAD_BYTES:
         raise InvalidToolCallError(f"the transcript has too many entries: {len(body.transcript.entries)}")
-    call = structs.replace(_call_in(body), step=body.step, transcript=transcript_of(body.messages, body.tools))
+    call = structs.replace(
+        _call_in(body),
+        step=body.step,
+        can_confirm=body.can_confirm,
+        transcript=transcript_of(body.messages, body.tools),
+    )
     return call, body.transcript, body.wait_seconds
 
 
@@ -150,6 +156,12 @@ async def _withdraw_pending(request: Request) -> Response:
     return json_response(Done(ok=True))
 
 
+async def _confirm(request: Request) -> Response:
+    """Record the user's confirmation of a pending call. The tool may run only after a repeated request for a permit."""
+    await request.confirm(await request.parse(read_body, Confirmation))
+    return json_response(Done(ok=True))
+
+
 async def _status(request: Request) -> Response:
     """Return the status of the caller or of one of its sub-agents."""
     parameters = parse_qsl(request.query[:1024], keep_blank_values=True)
@@ -180,6 +192,7 @@ _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
     Route("POST", "/v1/pending", _pending, timeout_seconds=REQUEST_SECONDS): ("pending", CallQuery, CallList),
     Route("POST", "/v1/pending/next", _next_decision, timeout_seconds=REQUEST_SECONDS): ("next", CallQuery, CallList),
     Route("POST", "/v1/pending/withdraw", _withdraw_pending): ("withdrawPending", CallReference, Done),
+    Route("POST", "/v1/pending/confirm", _confirm): ("confirm", Confirmation, Done),
     Route("GET", "/v1/status", _status, timeout_seconds=STATUS_SECONDS): ("status", None, Status),
     Route("GET", "/healthz", _health, timeout_seconds=STATUS_SECONDS, is_public=True): ("health", None, Done),
 }
@@ -191,7 +204,7 @@ _REFUSALS: Final = {
     "400": "The request is malformed or ambiguous, continues an unknown transcript, or names another caller's agent.",
     "401": "The token is missing, unknown or revoked.",
     "403": "The call is denied, its review has expired, or another request has already resumed it.",
-    "409": "The call is waiting for approvers. Repeat the request with the `idempotency_key` of the response.",
+    "409": "The call is waiting for a human. Repeat the request with the `idempotency_key` of the response.",
     "503": "The call was neither allowed nor denied, because of an outage or a quota.",
 }
 
@@ -199,7 +212,19 @@ _REFUSALS: Final = {
 @cache
 def openapi_document() -> bytes:
     """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
-    kinds = (PermitBody, CallBody, CallQuery, CallReference, CallList, Allowed, Replaced, Refusal, Status, Done)
+    kinds = (
+        PermitBody,
+        CallBody,
+        CallQuery,
+        CallReference,
+        Confirmation,
+        CallList,
+        Allowed,
+        Replaced,
+        Refusal,
+        Status,
+        Done,
+    )
     _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     paths = {route.path: {route.method.lower(): _operation(route, *details)} for route, details in _OPERATIONS.items()}
     paths["/v1/status"]["get"]["parameters"] = [

@@ -121,6 +121,8 @@ class InProcessNode:
 
     async def decide_call(self, call: PendingCall, value: Literal["approve", "reject"], reason: str) -> None:
         """Decide a pending call, or raise `CallerError` if approvers cannot see the call."""
+        if call.needs_confirmation:
+            raise CallerError(f"This call of {call.tool} waits for its user. Use confirm(call, by=NAME) or withdraw.")
         item = find_call(self.state, call.id)
         if item is None:
             raise CallerError(f"No approver has this call of {call.tool}. It belongs to another client.")

@@ -485,6 +485,7 @@ class PolicyInfo(_message.Message):
     RESTART_KEYS_FIELD_NUMBER: _builtins.int
     SHADOW_AGENTS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    CONFIRMING_AGENTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
     digest: _builtins.str
@@ -519,6 +520,10 @@ class PolicyInfo(_message.Message):
     def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A digest of each enforced limit. Voters agree on a limit's charges if they have the same digest."""
 
+    @_builtins.property
+    def confirming_agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The agents whose policy files have confirm = true. "*" stands for the agents of the default file."""
+
     def __init__(
         self,
         *,
@@ -534,10 +539,11 @@ class PolicyInfo(_message.Message):
         restart_keys: _abc.Iterable[_builtins.str] | None = ...,
         shadow_agents: _abc.Iterable[_builtins.str] | None = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
+        confirming_agents: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "kind", b"kind", "last_error", b"last_error", "limits", b"limits", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "shadow_agents", b"shadow_agents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "confirming_agents", b"confirming_agents", "digest", b"digest", "kind", b"kind", "last_error", b"last_error", "limits", b"limits", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "shadow_agents", b"shadow_agents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -121,7 +121,8 @@ export class PermitClient {
     const canResume = isResumable(options);
     const idempotencyKey = canResume ? (options.idempotencyKey ?? "") : randomUUID();
     const call = callFields(agent, tool, args, { ...options, idempotencyKey });
-    const fields = { ...call, step: JSON.stringify(options.idempotencyKey ?? ""), ...transcriptFields(options) };
+    const step = JSON.stringify(options.idempotencyKey ?? "");
+    const fields = { ...call, step, can_confirm: "true", ...transcriptFields(options) };
     signal?.throwIfAborted();
     try {
       const text = await this.#wait(fields, waitSeconds, signal);
@@ -129,7 +130,7 @@ export class PermitClient {
     } catch (error) {
       if (signal?.aborted || (error instanceof PermitUnavailableError && !canResume)) {
         // Nobody will ask for this call again. If the withdrawal fails too, the call expires.
-        await this.#withdraw(call).catch(() => {});
+        await this.#post(call, "/v1/withdraw").catch(() => {});
         signal?.throwIfAborted();
       }
       if (error instanceof InvalidToolCallError) {
@@ -141,7 +142,7 @@ export class PermitClient {
   }
 
   /**
-   * Return up to 128 calls of an agent and its sub-agents that wait for approvers, or are decided but not yet resumed.
+   * Return up to 128 calls of an agent and its sub-agents that wait for a human, or are decided but not yet resumed.
    *
    * With `waitSeconds`, wait until one of the calls is decided or none is left.
    *
@@ -177,6 +178,24 @@ export class PermitClient {
   }
 
   /**
+   * Record that your user has read the `text` of a call with `needsConfirmation`, and wants the call to run once.
+   *
+   * Then repeat the call. A request that is still waiting continues by itself. If the user declines, call `withdraw`.
+   *
+   * @param options - `by` is the name or ID of the user. The voters log it as your application's claim.
+   * @throws ReviewExpiredError if the call has expired or ended, or is pending at another sidecar.
+   * @throws PermitDeniedError if only approvers can decide on the call.
+   * @throws PermitError if the name is invalid, or the sidecar did not record the confirmation.
+   * @throws CallerError if the caller may not act as the call's agent, or an option is unknown.
+   */
+  async confirm({ agent, id }: Pick<PendingCall, "agent" | "id">, options: { by: string }): Promise<void> {
+    requireAgent(agent);
+    requireKnownOptions(options, ["by"]);
+    const fields = { agent: JSON.stringify(agent), id: JSON.stringify(id), by: JSON.stringify(options.by ?? null) };
+    await this.#post(fields, "/v1/pending/confirm");
+  }
+
+  /**
    * Withdraw a pending call. Approvers no longer see it, and an approval that it already has cannot be used.
    *
    * @throws PermitError if the sidecar did not confirm the withdrawal.
@@ -184,7 +203,7 @@ export class PermitClient {
    */
   async withdraw({ agent, id }: Pick<PendingCall, "agent" | "id">): Promise<void> {
     requireAgent(agent);
-    await this.#withdraw({ agent: JSON.stringify(agent), id: JSON.stringify(id) }, "/v1/pending/withdraw");
+    await this.#post({ agent: JSON.stringify(agent), id: JSON.stringify(id) }, "/v1/pending/withdraw");
   }
 
   /**
@@ -293,7 +312,7 @@ export class PermitClient {
     }
   }
 
-  async #withdraw(call: Fields, target = "/v1/withdraw"): Promise<void> {
+  async #post(call: Fields, target: string): Promise<void> {
     const agent = agentOf(call);
     const request = { agent, target, body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
     if (bodyOf(await this.#sidecar.send(request)).ok !== true) {

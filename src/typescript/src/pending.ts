@@ -17,7 +17,7 @@ export interface PendingCall {
   /** The digest of the call's permit request. */
   readonly id: string;
   /** The last known result of the review. */
-  readonly status: "pending" | "approved" | "denied" | "expired";
+  readonly status: "pending" | "approved" | "confirmed" | "denied" | "expired";
   readonly agent: string;
   readonly tool: string;
   /** The arguments as approvers see them, with their secrets masked. */
@@ -35,6 +35,10 @@ export interface PendingCall {
   readonly proposalId: string;
   /** The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`. */
   readonly url: string;
+  /** Whether the call waits for your user instead of approvers. Pass the user's answer to `confirm` or `withdraw`. */
+  readonly needsConfirmation: boolean;
+  /** Lines of plain text for your user, with the whole call if the user must confirm it. Never render them as HTML or Markdown. */
+  readonly text: string;
 }
 
 const TEXT_FIELDS = ["id", "status", "agent", "tool", "conversation", "idempotency_key", "deadline", "proposal_id", "url"];
@@ -47,6 +51,7 @@ export function readPendingCall(body: unknown): PendingCall {
   if (!isObject(body.arguments) || !isObject(body.context) || !Array.isArray(body.findings)) {
     throw malformedResponse();
   }
-  const { idempotency_key: idempotencyKey, proposal_id: proposalId, deadline, ...fields } = body;
-  return { ...fields, idempotencyKey, proposalId, deadline: new Date(deadline as string) } as PendingCall;
+  const { idempotency_key: idempotencyKey, proposal_id: proposalId, needs_confirmation, deadline, ...fields } = body;
+  const needsConfirmation = needs_confirmation === true;
+  return { ...fields, idempotencyKey, proposalId, needsConfirmation, deadline: new Date(deadline as string) } as PendingCall;
 }

@@ -70,6 +70,13 @@ def test_run_in_shadow_mode_warns_and_refuses_only_a_preset(project: Project) ->
     assert "SHADOW" in warned.stderr
 
 
+def test_sidecar_socket_sends_a_confirmable_call_to_approvers(project: Project) -> None:
+    project.set_policy('user = "trusted"\nconfirm = true\n[tools.pay]\ncontent = []')
+    payment = {"tool": "pay", "arguments": {"to": "alice"}, "can_confirm": True}
+    [(_, pending)] = send(project, ("POST", "/v1/permit", payment, {}))
+    assert (pending["call"]["needs_confirmation"], bool(pending["proposal_id"])) == (False, True)
+
+
 def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Project) -> None:
     other = lab.project()
     project.set_policy("[tools.read]\nreads = true")

@@ -4,7 +4,7 @@ import { PermitClient, protect } from "agent-consensus-client";
 import { describe, request, signal } from "./report.js";
 
 interface Call {
-  method: "permit" | "protect" | "nested" | "pending" | "resume" | "withdraw" | "check";
+  method: "permit" | "protect" | "nested" | "pending" | "resume" | "confirm" | "withdraw" | "check";
   agent: string;
   /** The arguments, as JSON text. */
   text: string;
@@ -34,6 +34,9 @@ async function perform({ method, agent, text, options }: Call): Promise<object> 
         return await Promise.all([resume(), resume()]);
       }
       return [];
+    case "confirm":
+      await permits.confirm(args, options as { by: string });
+      return {};
     case "withdraw":
       await permits.withdraw(args);
       return {};

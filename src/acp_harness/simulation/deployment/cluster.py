@@ -86,6 +86,7 @@ POLICY: Final = f"""
 user = "trusted"
 system = "trusted"
 history = "complete"
+confirm = true
 protected_paths = ["/srv/keys"]
 hosts = ["{LISTED_DESTINATION}"]
 quarantine.threshold = {QUARANTINE_THRESHOLD}

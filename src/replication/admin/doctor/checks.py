@@ -62,6 +62,8 @@ class Severity(StrEnum):
     """The problem needs immediate attention."""
     WARNING = "warning"
     """The cluster still works, but the problem could become critical."""
+    NOTE = "note"
+    """The operator has chosen a weaker setting. A note does not change the exit status."""
 
 
 class Availability(StrEnum):
@@ -179,6 +181,7 @@ def diagnose(observed: Observations) -> list[Finding]:
         findings += [
             *_check_quorum(overview),
             *_check_shadow_mode(observed),
+            *_check_confirmation(observed),
             *_check_volumes(observed),
             *_check_revocation_lists(observed),
             *_check_nodes(observed, overview),
@@ -204,6 +207,18 @@ def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
             "cluster",
             f"shadow mode is on for {names} at {', '.join(nodes)}: the policy blocks none of those tool calls",
             'Review the verdicts with acp permits. To enforce them, remove mode = "shadow" and run acp policy reload.',
+        )
+
+
+def _check_confirmation(observed: Observations) -> Iterator[Finding]:
+    policies = (status.policy for status in observed.statuses.values() if status.policy)
+    if agents := sorted({agent for policy in policies for agent in policy.confirming_agents}):
+        names = ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
+        yield Finding(
+            Severity.NOTE,
+            "cluster",
+            f"confirm = true is set for {names}: the application alone can allow a call that lacks a trusted origin",
+            "If such an agent can run code, remove the key and run acp policy reload.",
         )
 
 

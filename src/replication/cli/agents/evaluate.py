@@ -24,8 +24,15 @@ from replication.errors import CallerError
 from replication.evaluation import page
 from replication.evaluation.replay import RunResult, replay
 from replication.evaluation.savings import Saving, label_savings
-from replication.evaluation.scores import Figures, Group, Scores, decision_word, score
-from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
+from replication.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
+from replication.evaluation.tables import (
+    COMMAND_COLUMNS,
+    RUN_COLUMNS,
+    Cell,
+    describe_confirmations,
+    describe_sample,
+    tables,
+)
 from replication.evaluation.traces import RunKind, Traces, read_traces
 from replication.evaluation.unmatched import unmatched_paths
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
@@ -228,6 +235,7 @@ def _output(scores: Scores, savings: Sequence[Saving]) -> Iterator[RenderableTyp
     for item in tables(scores):
         rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
         yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
+    yield from filter(None, [describe_confirmations(scores)])
     causes = [
         (item.calls, mask_text(item.tool)[:80], item.check, mask_text(item.reason))
         for item in scores.interruptions[:MAX_INTERRUPTIONS]
@@ -290,6 +298,7 @@ def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str
 
     return {
         **_figures(scores.cluster),
+        **scores.per_run,
         "one_faulty": _figures(scores.one_faulty),
         "quorum": scores.quorum,
         "calls": scores.calls,
@@ -339,6 +348,7 @@ def _run_document(result: RunResult) -> dict[str, Any]:
         "tool": deciding.call.tool,
         "decision": decision_word(deciding),
         "reviews": sum(decision_word(call) == "review" for call in result.calls),
+        "confirmations": sum(map(asks_user, result.calls)),
         "verdicts": deciding.values,
         "checks": sorted({check for verdict in deciding.verdicts for check in verdict.checks}),
     }

@@ -273,6 +273,7 @@ def _result_document(result: _Result) -> dict[str, Any]:
         "location": case.location,
         "answer": evaluation.answer.value,
         "reason": evaluation.reason,
+        "confirmable": evaluation.is_confirmable,
         "findings": [asdict(finding) for finding in evaluation.findings],
         "rules": list(evaluation.rules),
         "problems": [
@@ -299,4 +300,5 @@ def _row(result: _Result) -> tuple[object, ...]:
         details += map(describe_finding, evaluation.findings)
     details += (str(diagnostic) for diagnostic in evaluation.diagnostics if not diagnostic.missing)
     mark = "FAILED" if result.has_failed else "differs" if result.differs else "ok"
+    details.append("the user can confirm the call" if evaluation.is_confirmable else "")
     return mark, mask_text(case.name), evaluation.answer.value, [mask_text(text) for text in details if text]

@@ -133,6 +133,8 @@ def call_document(call: Call) -> dict[str, object]:
         "outcome": call.outcome,
         "shadow": call.is_shadow,
         "confirmed": call.is_confirmed,
+        "asks_user": call.asks_user,
+        "confirmation": call.confirmation,
         "outvoted": call.outvoted,
         "proposal_id": call.proposal_id,
         "verdicts": call.verdicts,
@@ -234,7 +236,7 @@ def _dissent(call: Call) -> list[str]:
 
 
 def _outcome_lines(call: Call) -> list[str]:
-    outcome = label(call.outcome, is_shadow=call.is_shadow)
+    outcome = label(call.shown_outcome, is_shadow=call.is_shadow)
     return [outcome, *["OUTVOTED"] * bool(call.outvoted), *["UNCONFIRMED"] * (not call.is_confirmed)]
 
 
@@ -278,6 +280,8 @@ def _summary_lines(calls: Sequence[Call]) -> Iterator[str]:
             f"{counts[Outcome.ALLOWED]}, sent {counts[Outcome.REVIEW]} to review and denied "
             f"{counts[Outcome.DENIED]}.{f' Too few voters evaluated the other {others}.' if others else ''}"
         )
+        if asked := sum(call.is_shadow and call.asks_user for call in calls):
+            yield f"The user could have confirmed {asked} of those reviews in the application."
         stopped = (call for call in calls if call.is_shadow and call.outcome in (Outcome.DENIED, Outcome.REVIEW))
         for tool, count in Counter(call.tool for call in stopped).most_common(MAX_SUMMARY_TOOLS):
             yield concat(f"  {count} not allowed: ", render_name(tool))

@@ -110,7 +110,8 @@ def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:
 
 
 def _describe_call(call: Call) -> Iterator[str]:
-    yield concat(f"{_WOULD[call.outcome]}: ", render_name(call.tool), " by ", render_name(call.agent))
+    outcome = "Would ask the user" if call.asks_user else _WOULD[call.outcome]
+    yield concat(f"{outcome}: ", render_name(call.tool), " by ", render_name(call.agent))
     findings = render_findings((item.voter, item.explanation) for item in call.verdicts if item.explanation)
     yield from (concat("  ", line) for line in (findings[0].lines if findings else [call_reason(call)]))
 

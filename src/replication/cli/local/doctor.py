@@ -60,6 +60,7 @@ def doctor(
     It checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, quotas, and the key
     permissions and free disk space in --dir. If --dir belongs to an enforcement point, the command checks only the
     status lists, its calls.db and its TLS certificate. It exits with code 4 if it finds a problem.
+    A note, such as on confirm = true, is no problem.
 
     The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
     a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
@@ -94,7 +95,8 @@ def doctor(
         return CommandResult([], messages=f"No problems found. {len(online)} nodes responded.")
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
     columns = ("severity", "subject", "problem", "fix")
-    return CommandResult(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
+    code = ExitCode.OK if all(finding.severity is Severity.NOTE for finding in findings) else ExitCode.CONFLICT
+    return CommandResult(findings, table("Findings", columns, rows), code=code)
 
 
 def local_status_list(directory: Path | None) -> list[StatusListSource]:

@@ -105,6 +105,7 @@ def judgment_of(evaluation: Evaluation) -> Judgment:
         case Answer.DENY:
             return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call", code)
         case Answer.REVIEW:
+            code = VerdictCode.CONFIRMABLE if evaluation.is_confirmable else code
             return Judgment(VerdictValue.REVIEW, evaluation.reason or "the policy asked for review", code)
         case Answer.INVALID:
             return Judgment(VerdictValue.ERROR, evaluation.reason, VerdictCode.INVALID_CALL)
@@ -225,6 +226,12 @@ class PermitEvaluator:
         if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account) and request.tool != CONNECT:
             self.denials.add(request, now_ms, judgment.reason[:MAX_REASON], 1000 * evaluation.deny_cache_seconds)
             self._on_denial(request, evaluation)
+        # A confirmation answers all findings or none, so approvers see all of them if the call still needs a review.
+        if request.confirmed_by and evaluation.is_confirmable and restricted is None:
+            value = VerdictValue.LIMITED if evaluation.charges else VerdictValue.ALLOW
+            return Judgment(
+                value, f"the application reports: confirmed by {request.confirmed_by}", VerdictCode.CONFIRMED
+            )
         if restricted is None or judgment.value in (VerdictValue.DENY, VerdictValue.ERROR):
             return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.

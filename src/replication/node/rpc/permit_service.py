@@ -477,7 +477,8 @@ class PermitService:
         stream, request = queued.stream, queued.request
         if request.tool == CONNECT:
             return self._policy.evaluate_connection(request)
-        if self._recorder is not None and not stream.prober:
+        # A confirmed request repeats a call that is already recorded.
+        if self._recorder is not None and not stream.prober and not request.confirmed_by:
             self._recorder.add(request, transcript)
         if not self._policy.permit_workers:
             return manual_evaluation(request)

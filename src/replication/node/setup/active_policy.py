@@ -34,6 +34,7 @@ from replication.policy.worker import PolicyProcess
 from replication.schema.permits import PermitRequest, read_object
 
 if TYPE_CHECKING:
+    from replication.policy.file.format import PolicyFile
     from replication.policy.file.policy import FilePolicy
 
 
@@ -184,11 +185,17 @@ class ActivePolicy:
         checks = next((worker.checks for worker in workers if worker.checks), ())
         enforced = Limits(self.policy_set).enforced
         limits = tuple(digest_of((item.id, str(item.max), item.settings.exceeded))[:16] for item in enforced)
-        return structs.replace(info, checks=checks, shadow_agents=tuple(sorted(self._shadow_agents())), limits=limits)
+        return structs.replace(
+            info,
+            checks=checks,
+            shadow_agents=tuple(sorted(self._agents_where(lambda file: file.is_shadow))),
+            limits=limits,
+            confirming_agents=tuple(sorted(self._agents_where(lambda file: file.confirm))),
+        )
 
-    def _shadow_agents(self) -> Iterator[str]:
+    def _agents_where(self, condition: Callable[[PolicyFile], bool]) -> Iterator[str]:
         for file in () if self.policy_set is None else self.policy_set.files:
-            if file.content.is_shadow:
+            if condition(file.content):
                 yield from (EVERY_TARGET,) if file.content.agents is None else file.content.agents
 
     def _digest(self) -> str:

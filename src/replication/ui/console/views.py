@@ -71,7 +71,9 @@ class Reason(NamedTuple):
 
 
 def main_reason(call: Call) -> Reason | None:
-    """Return the most common reason for the objections to a call, or None if no voter objected."""
+    """Return the most common reason for the objections to a call, or who confirmed it, or else None."""
+    if call.confirmation and not call.proposal_id:
+        return Reason([item.voter for item in call.verdicts if item.reason == call.confirmation], call.confirmation)
     voters = group_by_key(
         (verdict.reason, verdict.voter) for verdict in call.verdicts if verdict.value is not VerdictValue.ALLOW
     )

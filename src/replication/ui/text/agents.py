@@ -66,14 +66,17 @@ def other_holds(agent: Agent) -> str:
 
 def call_outcome(call: Call) -> str:
     """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
-    return label(call.outcome, is_shadow=call.is_shadow) + " (unconfirmed)" * (not call.is_confirmed)
+    return label(call.shown_outcome, is_shadow=call.is_shadow) + " (unconfirmed)" * (not call.is_confirmed)
 
 
 def call_reason(call: Call) -> str:
     """Return the first finding of the most common objection to a call, as untrusted text, or an empty string.
 
-    If only one of several voters gave that reason, the text starts with the name of the voter.
+    If only one of several voters gave that reason, the text starts with the name of the voter. For a call that its
+    user confirmed, the text names the user instead.
     """
+    if call.confirmation and not call.proposal_id:
+        return call.confirmation
     voters: dict[str, list[str]] = {}
     for verdict in call.verdicts:
         if verdict.value is not VerdictValue.ALLOW and verdict.reason:

@@ -207,7 +207,12 @@ class Call:
     @property
     def fields(self) -> dict[str, Escaped]:
         """The labeled facts about the call that an approver sees beside it."""
-        labels = {"context": "context", "request": "request", "enforcer": "enforcement point"}
+        labels = {
+            "context": "context",
+            "request": "request",
+            "enforcer": "enforcement point",
+            "confirmed_by": "confirmed by",
+        }
         return {label: render_value(self.details[key]) for key, label in labels.items() if self.details.get(key)}
 
 

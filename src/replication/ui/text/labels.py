@@ -17,6 +17,7 @@ _LABELS: Final[dict[str, tuple[str, Tone]]] = {
     **dict.fromkeys(("denied", "deny", "denied_in_review"), ("Denied", "bad")),
     **dict.fromkeys(("rejected", "reject"), ("Rejected", "bad")),
     **dict.fromkeys(("pending", "open", "review"), ("Pending", "open")),
+    "confirmable": ("Asked the user", "open"),
     "abstain": ("Abstained", "odd"),
     "expired": ("Expired", "odd"),
     "withdrawn": ("Withdrawn", "odd"),
@@ -29,7 +30,12 @@ _LABELS: Final[dict[str, tuple[str, Tone]]] = {
     "unknown": ("Unknown", "odd"),
 }
 _CALL_WORDS: Final = {"approve": "allow", "approved": "allowed", "reject": "deny", "rejected": "denied"}
-_SHADOW_LABELS: Final = {"allowed": "Would allow", "denied": "Would deny", "review": "Would review"}
+_SHADOW_LABELS: Final = {
+    "allowed": "Would allow",
+    "denied": "Would deny",
+    "review": "Would review",
+    "confirmable": "Would ask the user",
+}
 
 TONES: Final[dict[str, Tone]] = dict(_LABELS.values())
 """The tone of each label."""

@@ -192,8 +192,8 @@ def call_row(call: Call, epochs: EpochChain) -> CallRow:
     return CallRow(
         id=f"call-{sha256(ascii(call.subject).encode()).hexdigest()[:20]}",
         call=call,
-        label=label(call.outcome, is_shadow=call.is_shadow) if call.is_confirmed else "Unconfirmed",
-        style=tone(call.outcome) if call.is_confirmed else "odd",
+        label=label(call.shown_outcome, is_shadow=call.is_shadow) if call.is_confirmed else "Unconfirmed",
+        style=tone(call.shown_outcome) if call.is_confirmed else "odd",
         reason=views.main_reason(call),
         silent=[voter for voter in epochs.at_time(call.time_ms).ids if voter not in reported],
         findings=render_findings(call.explanations),

@@ -1,0 +1,58 @@
+"""An application that confirms whatever is pending, and resumes each call twice at once, while its sidecar crashes.
+
+A call runs at most once for each confirmation, and no confirmation passes a rule.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Final
+
+from acp_harness.simulation.deployment.agents import Agents, Sidecar
+from acp_harness.simulation.deployment.cluster import SENDING_TOOL, Cluster
+from agent_consensus.calls import ToolCall
+from replication._util.codec import encode
+from replication.errors import PermitError
+from replication.permits.store import Scope
+
+AGENT: Final = "chat"
+ROUNDS: Final = 6
+ROUND_SECONDS: Final = 2
+
+
+def confirm_everything(cluster: Cluster, agents: Agents) -> None:
+    """In each round, request, confirm and resume two calls. A rule objects to the one with a negative number."""
+    sidecar = Sidecar(cluster, AGENT, (AGENT,))
+    confirmed: set[str] = set()
+    runs = Counter[int]()
+
+    async def request(number: int) -> None:
+        arguments = encode({"number": number, "to": "eve@example.net"})
+        call = ToolCall(agent=AGENT, tool=SENDING_TOOL, arguments=arguments, conversation="1", can_confirm=True)
+        try:
+            await sidecar.enforcer.admit(call)
+        except PermitError as error:
+            cluster.engine.fired[f"confirmations: {error.reason}"] += 1
+            return
+        cluster.engine.fired["confirmations: a call ran"] += 1
+        runs[number] += 1
+        if runs[-1] or runs[1] > len(confirmed):
+            cluster.engine.violate("tool call", f"{AGENT} ran call {number} without a valid confirmation of its own")
+
+    async def converse() -> None:
+        await asyncio.gather(request(1), request(-1))
+        for call in await sidecar.enforcer.pending.calls(Scope(AGENT, AGENT), 0):
+            if call.arguments["number"] > 0:
+                confirmed.add(call.id)
+            await sidecar.enforcer.confirm(Scope(AGENT, AGENT, request=call.id), "ana")
+        await asyncio.gather(*map(request, (1, 1, -1)))
+
+    agents.work(ROUNDS * ROUND_SECONDS)
+    for number in range(ROUNDS):
+        cluster.humans.block(1)
+        sidecar.process.start(converse())
+        cluster.humans.block(cluster.rng.uniform(0, 0.1) if number % 2 else ROUND_SECONDS)
+        sidecar.process.kill()
+        sidecar.start()
+    sidecar.process.kill()
