@@ -55,14 +55,14 @@ def draw(engines: Sequence[Engine], rounds: Rounds) -> str:
     for left, (title, lines) in zip(PANEL_LEFTS, panels.items(), strict=True):
         parts += _panel(left, title, lines, decades)
     caption = "Size of the conversation. One caller, logarithmic scales, lower is better."
-    return "\n".join([*parts, _text(WIDTH / 2, HEIGHT - 14, caption, "small", "middle"), "</svg>\n"])
+    return "\n".join([*parts, svg_text(WIDTH / 2, HEIGHT - 14, caption, "small", "middle"), "</svg>\n"])
 
 
 def _legend(titles: list[str]) -> Iterator[str]:
     left = 24.0
     for number, title in enumerate(titles):
         yield _line(number, [(left, 28), (left + 32, 28)], has_dots=False)
-        yield _text(left + 38, 33, title, "small")
+        yield svg_text(left + 38, 33, title, "small")
         left += 58 + 6.8 * len(title)
 
 
@@ -71,13 +71,13 @@ def _panel(left: int, title: str, lines: list[list[float]], decades: range) -> I
         return BOTTOM - (BOTTOM - TOP) * (exponent - decades[0]) / (decades[-1] - decades[0])
 
     columns = [left + 24 + (PANEL_WIDTH - 48) * index / (len(SIZES) - 1) for index in range(len(SIZES))]
-    yield _text(left, TOP - 20, title, "bold")
+    yield svg_text(left, TOP - 20, title, "bold")
     for exponent in decades:
         y = height(exponent)
         yield f'<path class="grid" d="M{left} {y:.1f}h{PANEL_WIDTH}"/>'
-        yield _text(left - 6, y + 4, f"{10.0**exponent:g} ms", "small", "end")
+        yield svg_text(left - 6, y + 4, f"{10.0**exponent:g} ms", "small", "end")
     for x, kilobytes in zip(columns, SIZES, strict=True):
-        yield _text(x, BOTTOM + 20, f"{kilobytes} KB", "small", "middle")
+        yield svg_text(x, BOTTOM + 20, f"{kilobytes} KB", "small", "middle")
     for number, line in enumerate(lines):
         yield _line(number, [(x, height(log10(value))) for x, value in zip(columns, line, strict=True)], has_dots=True)
 
@@ -90,5 +90,5 @@ def _line(number: int, points: list[tuple[float, float]], *, has_dots: bool) -> 
     return f'<g color="{color}"><polyline points="{path}" {stroke}/>{dots}</g>'
 
 
-def _text(x: float, y: float, text: str, style: str, anchor: str = "start") -> str:
+def svg_text(x: float, y: float, text: str, style: str, anchor: str = "start") -> str:
     return f'<text class="{style}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'
