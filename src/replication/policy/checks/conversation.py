@@ -106,7 +106,11 @@ class Conversation:
         self._trusted = TrustedValues(self._reading_budget)
         self._has_message = False
         # The model reads the system prompt first, but the transcript of a resumed run can have it late or not at all.
-        self._has_untrusted_text = not labeling.trusts_system or not labeling.has_complete_history
+        stated = {"system": labeling.trusts_system, "history": labeling.has_complete_history}
+        self.distrusting_keys = {key for key, is_stated in stated.items() if not is_stated}
+        """The keys of the policy file that make this conversation count as untrusted."""
+        self._has_untrusted_text = False
+        """Whether some text is untrusted whatever those keys state."""
         self._has_stored = False
         self._calls: dict[tuple[str, str], _Call] = {}
         self._declarations: dict[str, str] = {}
@@ -117,7 +121,12 @@ class Conversation:
 
     @property
     def is_untrusted(self) -> bool:
-        """Whether the model may have read untrusted text. A transcript without any message is incomplete."""
+        """Whether the model may have read untrusted text."""
+        return self.is_always_untrusted or bool(self.distrusting_keys)
+
+    @property
+    def is_always_untrusted(self) -> bool:
+        """Whether `is_untrusted` holds even without `distrusting_keys`. A transcript with no message is incomplete."""
         return self._has_untrusted_text or not self._has_message
 
     @property
@@ -202,7 +211,8 @@ class Conversation:
     def _add_message(self, entry: TranscriptEntry, is_trusted: bool) -> None:
         self._has_message = True
         if not is_trusted:
-            self._add_untrusted()
+            self.distrusting_keys.add(entry.kind)
+            self.distrust[self.length] = Distrust.UNTRUSTED
             return
         try:
             self._trusted.add_text(self._read(entry))
@@ -227,7 +237,7 @@ class Conversation:
 
     def _add_call(self, entry: TranscriptEntry) -> None:
         """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
-        self._has_untrusted_text = self.is_untrusted
+        self._has_untrusted_text = self.is_always_untrusted
         call = self._calls.get(_call_key(entry))
         if call is None or call.unanswered <= 0:
             call = self._calls[_call_key(entry)] = _Call(entry.tool, position=self.length)

@@ -11,7 +11,7 @@ compares two values.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -27,7 +27,7 @@ from replication.policy.checks.declarations import Place, chosen_values
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, Path
 from replication.policy.checks.links import find_links, is_address
-from replication.policy.checks.passages import Search, Source, search_sources
+from replication.policy.checks.passages import MESSAGE_NAMES, Search, Source, search_sources
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
 from replication.schema.grants import grantable_value
 from replication.schema.records import Cause
@@ -55,6 +55,7 @@ _EXPLANATIONS: Final = {
     Distrust.STORED: "came from a result that an earlier action could have changed",
     Distrust.UNREADABLE: f"{_NO_SOURCE}; its source is too large or is not a well-formed record",
 }
+_STATEMENTS: Final = {"user": 'user = "trusted"', "system": 'system = "trusted"', "history": 'history = "complete"'}
 _URL_ARGUMENT: Final = re.compile(r"(?:^|[_-]|(?=[A-Z]))(?i:url|uri|host|hostname|link|endpoint)s?\Z")
 _URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
 _NO_HOST: Final = ("", "null", "[]", "true", "false")
@@ -76,6 +77,7 @@ class Origins:
         first_user_message: The user's first message in the same form, if there is a later one.
         sources: A function that returns the entries that give no origin, latest first. Only a review needs them.
         searches: The result of searching them for each value without an origin, and for the values that led to it.
+        distrusting_keys: The keys of the policy file that cause `is_untrusted`, unless it has another cause too.
     """
 
     labels: Labels
@@ -87,6 +89,7 @@ class Origins:
     first_user_message: str = ""
     sources: Callable[[], Sequence[Source]] = field(default=tuple, compare=False)
     searches: tuple[Search, ...] = ()
+    distrusting_keys: frozenset[str] = frozenset()
 
 
 class _Checked(NamedTuple):
@@ -147,11 +150,12 @@ class OriginCheck:
         missing = [item for item in checked if applies and not item.has_origin]
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.
         has_control_value = any(item.place.is_taken for item in checked)
+        keys = frozenset(() if conversation.is_always_untrusted else conversation.distrusting_keys)
         findings = []
         if applies and not labels.is_labeled:
-            findings.append(CHANGED if labeling.labels_of(tool).is_labeled else UNLABELED)
+            findings.append(CHANGED if labeling.labels_of(tool).is_labeled else naming_keys(UNLABELED, keys))
         elif applies and not (labels.reads or labels.content or has_control_value):
-            findings.append(NO_CONTROL_VALUE)
+            findings.append(naming_keys(NO_CONTROL_VALUE, keys))
         can_be_granted = not findings  # No grant removes an objection to the whole call.
         if missing and transcript:
             budget.require_worker()  # The search for the sources reads the whole transcript.
@@ -161,6 +165,7 @@ class OriginCheck:
         causes, earlier_searches = trace_sources(searches.values(), conversation, sources)
         for item in missing:
             finding = _finding(item, conversation, searches.get(item), causes)
+            finding = naming_keys(finding, _source_keys(finding, searches.get(item), conversation) or keys)
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
         return Origins(
             labels,
@@ -172,7 +177,21 @@ class OriginCheck:
             first_user_message=conversation.first_user_message,
             sources=partial(_sources, conversation, transcript, budget),
             searches=(*searches.values(), *earlier_searches),
+            distrusting_keys=keys,
         )
+
+
+def naming_keys(finding: Finding, keys: Collection[str]) -> Finding:
+    """Add the keys of the policy file that caused a finding to its reason, because a default is easy to overlook."""
+    missing = ", ".join(statement for key, statement in _STATEMENTS.items() if key in keys)
+    return replace(finding, reason=f"{finding.reason}; the policy does not set {missing}") if missing else finding
+
+
+def _source_keys(finding: Finding, search: Search | None, conversation: Conversation) -> set[str]:
+    """Return the keys that distrust a message which has the value, or which directed the look-up of the value."""
+    names = [match.source.name for match in search.matches if match.text == search.value] if search else []
+    names += [cause.source for cause in finding.causes]
+    return conversation.distrusting_keys & {kind for kind, name in MESSAGE_NAMES.items() if name in names}
 
 
 def _check_values(

@@ -45,6 +45,8 @@ _MIN_SHARE_BYTES: Final = 400
 _MAX_ARGUMENTS_LENGTH: Final = 160
 _SHORT_VALUE: Final = 8
 
+MESSAGE_NAMES: Final = {EntryKind.USER: "the user's message", EntryKind.SYSTEM: "the system prompt"}
+
 
 class Source(NamedTuple):
     """An entry that gives its values no origin, with the transcript that ends in it. See `Passage` for `is_lookup`."""
@@ -62,10 +64,8 @@ class Source(NamedTuple):
     def name(self) -> str:
         """A phrase such as "the result of read_ticket"."""
         entry = self.entry
-        if entry.kind == EntryKind.USER:
-            return "the user's message"
-        if entry.kind == EntryKind.SYSTEM:
-            return "the system prompt"
+        if entry.kind in MESSAGE_NAMES:
+            return MESSAGE_NAMES[entry.kind]
         if not entry.tool:
             return "content that was added to the conversation"
         return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool_name(entry)}"

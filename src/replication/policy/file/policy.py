@@ -21,7 +21,7 @@ from replication.policy.checks.argument_checks import ArgumentChecks, takes_code
 from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
-from replication.policy.checks.origin import OriginCheck, Origins
+from replication.policy.checks.origin import OriginCheck, Origins, naming_keys
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import EncodedCall, PolicyInput, ProposalInput, ToolCallInput, import_function
 from replication.policy.evaluation import Answer, Evaluation
@@ -239,7 +239,7 @@ class _AgentPolicy:
 
     def _apply_rules(self, call: ToolCallInput, origins: Origins, report: Report) -> None:
         if self._file.unlabeled == "deny" and origins.is_untrusted and not origins.labels.is_labeled:
-            report.findings.append(_UNLABELED)
+            report.findings.append(naming_keys(_UNLABELED, origins.distrusting_keys))
         declared = self.restrictions_of(call.tool)
         if declared.rules:
             variables = {
@@ -253,7 +253,7 @@ class _AgentPolicy:
                 "refusals": call.refusals,
             }
             with _cpu_limit(0.0 if declared.is_linear else self._cpu_seconds):
-                apply_rules(declared.rules, variables, call.opaque, report)
+                apply_rules(declared.rules, variables, call.opaque, origins.distrusting_keys, report)
 
     def _check_arguments(self, call: ToolCallInput, labels: Labels, inline: InlineBudget | None) -> Report:
         declared = self.restrictions_of(call.tool)

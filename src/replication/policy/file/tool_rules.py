@@ -10,6 +10,7 @@ from typing import Any, Final
 from agent_consensus.formats.tags import ValuePath
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.checks.findings import Finding
+from replication.policy.checks.origin import naming_keys
 from replication.policy.evaluation import Diagnostic
 from replication.policy.file.format import RULE, as_rules
 from replication.policy.file.loading import LoadedFile
@@ -50,7 +51,11 @@ def compile_rules(file: LoadedFile) -> Iterator[Rule]:
 
 
 def apply_rules(
-    rules: Collection[Rule], variables: Mapping[str, Any], opaque: Collection[ValuePath], report: Report
+    rules: Collection[Rule],
+    variables: Mapping[str, Any],
+    opaque: Collection[ValuePath],
+    distrusting_keys: Collection[str],
+    report: Report,
 ) -> None:
     """Add the finding of each rule that matches. A rule that cannot be evaluated makes the call invalid.
 
@@ -58,6 +63,7 @@ def apply_rules(
         rules: The rules for the tool.
         variables: The values of `CALL_VARIABLES`.
         opaque: The paths of the opaque values, each starting with the name of a variable.
+        distrusting_keys: See `Origins`. The finding of a rule that reads `untrusted` names them.
         report: The report to extend.
 
     Raises:
@@ -77,7 +83,8 @@ def apply_rules(
             continue
         try:
             if rule.when.is_true(context):
-                report.findings.append(rule.finding)
+                keys = distrusting_keys if "untrusted" in rule.when.variables else ()
+                report.findings.append(naming_keys(rule.finding, keys))
                 report.rules.append(rule.location)
         except (LookupError, ExpressionError) as error:
             problem = explain_failure(rule.when, error)
