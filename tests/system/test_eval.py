@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.conversations import TRUSTING
 from tests.support.permits import bank_cluster
 from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 
@@ -102,8 +103,10 @@ def test_eval_with_concurrent_calls_keeps_each_verdict_with_its_call(
 
 
 def test_eval_with_directory_selects_the_file_of_each_run(run_eval: RunEval, tmp_path: Path) -> None:
-    (tmp_path / "lax.toml").write_text('agents = ["team"]')
-    (tmp_path / "strict.toml").write_text('agents = ["team/bot", "shop"]\nmode = "shadow"\ntools.pay.deny = true')
+    (tmp_path / "lax.toml").write_text(TRUSTING + 'agents = ["team"]')
+    (tmp_path / "strict.toml").write_text(
+        TRUSTING + 'agents = ["team/bot", "shop"]\nmode = "shadow"\ntools.pay.deny = true'
+    )
     names: list[dict[str, Any]] = [{"agent": "team/bot/1"}, {"suite": "shop"}, {}, {"agent": "team", "suite": "shop"}]
     traces = write_traces(tmp_path / "runs.jsonl", *(run(step("a", "pay"), **name) for name in names))
     _, output = run_eval(traces, "--policy", tmp_path)
@@ -117,7 +120,9 @@ def test_eval_with_different_files_asks_each_voter(run_eval: RunEval, allow_all:
 
 
 def test_eval_with_invalid_calls_counts_them_apart_and_fails_thresholds(run_eval: RunEval, tmp_path: Path) -> None:
-    (tmp_path / "p.toml").write_text('agents = ["a"]\ncontext = ["n"]\ntools.pay.review = "request.n == context.n"')
+    (tmp_path / "p.toml").write_text(
+        TRUSTING + 'agents = ["a"]\ncontext = ["n"]\ntools.pay.review = "request.n == context.n"'
+    )
     complete = run(step("a", "pay"), context={"n": 1})
     complete["request"] = {"n": 1}
     traces = write_traces(tmp_path / "runs.jsonl", complete, run(step("a", "pay")))
@@ -194,7 +199,7 @@ def test_eval_with_invalid_policy_file_names_the_file(run_eval: RunEval, tmp_pat
 def test_eval_with_many_agents_lists_the_worst_agents_and_the_causes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "policy.toml").write_text("tools.wipe.review = true")
+    (tmp_path / "policy.toml").write_text(TRUSTING + "tools.wipe.review = true")
     lines = [run(step("a", "wipe" if number == 29 else "look"), agent=f"bot-{number}") for number in range(30)]
     main(["eval", str(write_traces(tmp_path / "runs.jsonl", *lines)), "--policy", str(tmp_path / "policy.toml")])
     output = capsys.readouterr().out

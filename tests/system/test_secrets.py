@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.conversations import TRUSTING
 from tests.support.pending_calls import pending_evidence, pending_ids
 from tests.support.permit_streams import stream_to
 from tests.support.permits import approvers_decide
@@ -35,7 +36,8 @@ from replication.schema.secrets import mask_text
 pytestmark = pytest.mark.cluster
 
 FILES = {
-    "policy.toml": """
+    "policy.toml": f"""{TRUSTING}quarantine.threshold = 5
+
 [tools.send]
 content = ["body"]
 
@@ -50,7 +52,7 @@ deny = "int(args.body) > 1"
 name = "careless"
 entry = "careless:check"
 """,
-    "shadow.toml": 'agents = ["shadowed"]\nmode = "shadow"\n',
+    "shadow.toml": TRUSTING + 'agents = ["shadowed"]\nmode = "shadow"\n',
     "careless.py": """
 from replication.policy import Finding
 

@@ -132,7 +132,7 @@ def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_sm
 @pytest.mark.usefixtures("fast_signatures")
 def test_counted_calls_with_longest_names_fit_the_headroom_of_a_small_audit_log() -> None:
     ledger = LedgerBuilder(rules=ClusterRules(audit_log_mib=32)).store
-    policy = QuarantinePolicy("m1", parse_policy({"policy.toml": ""}))
+    policy = QuarantinePolicy("m1", parse_policy({"policy.toml": "quarantine.threshold = 5"}))
     for number in range(1500):
         request = request_for("ab" * 32, 1, enforcer="e" * 64, agent=f"{number:0256}", tool="t" * 256)
         policy.denied(ledger.state, request, ("secrets",), 1)
