@@ -47,12 +47,14 @@ class Chat:
         self.id = ""
         self.messages: list[dict[str, Any]] = []
         self.pending: PendingCall | None = None
+        self._next_call: tuple[str, dict[str, str]] | None = None
         self.lock = asyncio.Lock()
 
     async def start(self, task: str) -> None:
         """Begin a new conversation."""
         self.id, self.messages = str(uuid4()), [{"role": "user", "content": task}]
-        await self._run(scripted_model(self.messages))
+        self._next_call = scripted_model(self.messages)
+        await self._run()
 
     async def answer(self, call: PendingCall, answer: str) -> None:
         """Pass on the user's answer, and resume the run."""
@@ -61,12 +63,12 @@ class Chat:
                 await permits.aconfirm(call, by=self.user)
         elif answer == "decline":
             await permits.awithdraw(call)
-        await self._run((call.tool, call.arguments))
+        await self._run()
 
-    async def _run(self, call: tuple[str, dict[str, str]] | None) -> None:
+    async def _run(self) -> None:
         self.pending = None
-        while call:
-            (tool, arguments), key = call, str(len(self.messages))
+        while self._next_call:
+            (tool, arguments), key = self._next_call, str(len(self.messages))
             options: dict[str, Any] = {"messages": self.messages, "conversation": self.id, "idempotency_key": key}
             try:
                 await permits.apermit("assistant", tool, arguments, wait=False, **options)
@@ -79,7 +81,7 @@ class Chat:
             function = {"name": tool, "arguments": json.dumps(arguments)}
             self.messages.append({"role": "assistant", "tool_calls": [{"id": key, "function": function}]})
             self.messages.append({"role": "tool", "tool_call_id": key, "content": result})
-            call = scripted_model(self.messages)
+            self._next_call = scripted_model(self.messages)
 
 
 chat = Chat("ana")

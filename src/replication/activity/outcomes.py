@@ -171,7 +171,7 @@ class Call:
     @property
     def asks_user(self) -> bool:
         """Whether the call was left to its user. If its caller cannot confirm, it has a proposal instead."""
-        return self.is_confirmable and not self.proposal_id
+        return self.is_confirmable and not self.proposal_id and self.outcome is not Outcome.ARCHIVED
 
     @property
     def shown_outcome(self) -> str:

@@ -22,7 +22,7 @@ from replication._util.tasks import cancel_all
 from replication.errors import ReplicationError
 from replication.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.schema.permits import Permit, read_object
-from replication.schema.records import FindingRecord
+from replication.schema.records import Cause, FindingRecord
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -191,7 +191,7 @@ def question(permit: Permit, max_faulty: int) -> str:
 def _origin_of(finding: FindingRecord) -> str:
     if not finding.source:
         return f"{quote(finding.value)} was not found in your messages."
-    steps = (finding, *(cause for cause in finding.causes if cause.value and cause.source))
+    steps: list[FindingRecord | Cause] = [finding, *(cause for cause in finding.causes if cause.value and cause.source)]
     return " Before that, ".join(f"{quote(step.value)} came from {quote(step.source)[1:-1]}." for step in steps)
 
 
