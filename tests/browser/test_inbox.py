@@ -52,9 +52,9 @@ def test_allow_on_a_phone_without_quoted_text_takes_one_tap_on_the_first_screen(
     proposal_id = Conversation(dev.permits(), "phone-bot", "Restart it.").pending("restart")
     page = open_page(viewport=PHONE)
     page.goto(f"{dev.url}/proposals/{proposal_id}")
-    for name in ("Allow once", "Deny"):
+    for name in ("Allow", "Deny"):
         expect(button(page, name)).to_be_in_viewport(ratio=1)
-    button(page, "Allow once").click()
+    button(page, "Allow").click()
     expect(page.locator("#decided")).to_contain_text("Allowed")
     assert decision(dev, proposal_id) == "approved"
 
