@@ -317,7 +317,7 @@ class PermitClient(_SidecarClient):
                 A wait outlasts an outage.
 
         Yields:
-            A call whose status is `approved`, `confirmed`, `denied` or `expired`.
+            A call whose status is `approved`, `denied` or `expired`.
 
         Raises:
             PermitUnavailableError: The wait ended during an outage.
@@ -335,7 +335,7 @@ class PermitClient(_SidecarClient):
                 A wait outlasts an outage.
 
         Yields:
-            A call whose status is `approved`, `confirmed`, `denied` or `expired`.
+            A call whose status is `approved`, `denied` or `expired`.
 
         Raises:
             PermitUnavailableError: The wait ended during an outage.

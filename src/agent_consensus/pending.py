@@ -7,7 +7,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-CallStatus = Literal["pending", "approved", "confirmed", "denied", "expired"]
+CallStatus = Literal["pending", "approved", "denied", "expired"]
 
 MAX_USER_LENGTH: Final = 128
 """The maximum length of the name of a user who confirms a call."""
@@ -32,7 +32,7 @@ class PendingCall(Struct, frozen=True, kw_only=True):
     id: str
     """The digest of the call's permit request."""
     status: CallStatus
-    """The last known result: `pending`, `approved`, `confirmed`, `denied`, or `expired` if it had no decision."""
+    """The last known result: `pending`, `approved` (also if confirmed), `denied`, or `expired` without a decision."""
     agent: str
     """The agent that made the call."""
     tool: str

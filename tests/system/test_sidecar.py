@@ -97,6 +97,7 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     retry = pay(2000, idempotency_key=pending["idempotency_key"])
     send("/v1/withdraw", retry, 200, token=sidecar.token("thief"))
     assert send("/v1/permit", retry, 409)["proposal_id"] == pending["proposal_id"]
+    send("/v1/pending/confirm", {"id": pending["call"]["id"], "by": "ana"}, 403)
     send("/v1/pending/withdraw", {"id": pending["call"]["id"]}, 200, token=sidecar.token("thief"))
     assert send("/v1/pending", {}, 200) == {"calls": [pending["call"]]}
     assert send("/v1/pending/next", {}, 200) == {"calls": []}

@@ -267,7 +267,7 @@ class CallStore:
         with self._transaction() as database:
             call = next((_find(database, found.key) for found in _open_calls(database, scope)), None)
             if call is not None and call.needs_confirmation and host_time_ms() < call.deadline_ms:
-                call = structs.replace(call, status="confirmed", confirmed_by=by, answered_ms=host_time_ms())
+                call = structs.replace(call, status="approved", confirmed_by=by, answered_ms=host_time_ms())
                 _save(database, call)
             return call
 
@@ -440,7 +440,7 @@ def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
 
 def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> list[OpenCall]:
     query = """
-        SELECT key, replace(status, 'unconfirmed', 'pending') AS shown, conversation, leased_ms FROM calls
+        SELECT key, replace(status, ' by user', '') AS shown, conversation, leased_ms FROM calls
         WHERE account = :account AND instr(agent || '/', :agent || '/') = 1 AND keep_until_ms >= :now
             AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
         ORDER BY shown <> 'pending', keep_until_ms LIMIT :limit
@@ -454,7 +454,8 @@ def _require_slot(database: sqlite3.Connection, call: StoredCall, account: str |
     """Count the calls that ask the user, which the ledger never sees. Without any, the ledger alone assigns slots."""
     query = """
         SELECT count(*), total(status <> 'pending') FROM calls
-        WHERE account = ? AND key <> ? AND deadline_ms > ? AND status IN ('pending', 'unconfirmed', 'confirmed')
+        WHERE account = ? AND key <> ? AND deadline_ms > ?
+            AND status IN ('pending', 'pending by user', 'approved by user')
     """
     used, confirmations = database.execute(query, (account, call.key, host_time_ms())).fetchone()
     if used >= slots and (confirmations or call.asks_user):
@@ -484,7 +485,7 @@ def _save(database: sqlite3.Connection, call: StoredCall) -> None:
         owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
     # An outage can leave a call without a proposal. It holds no slot, so `MAX_ABANDONED_CALLS` bounds such calls.
     deadline_ms = call.deadline_ms if call.proposal_id or call.asks_user else 0
-    status = "unconfirmed" if call.needs_confirmation else call.status
+    status = f"{call.status} by user" if call.asks_user else call.status  # For `_require_slot`.
     review = call.conversation, call.request, status, deadline_ms, call.leased_ms
     row = call.key, call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
     database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)

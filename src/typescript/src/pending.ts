@@ -16,8 +16,8 @@ export interface CallFinding {
 export interface PendingCall {
   /** The digest of the call's permit request. */
   readonly id: string;
-  /** The last known result of the review. */
-  readonly status: "pending" | "approved" | "confirmed" | "denied" | "expired";
+  /** The last known result of the review. A confirmed call is `approved`. */
+  readonly status: "pending" | "approved" | "denied" | "expired";
   readonly agent: string;
   readonly tool: string;
   /** The arguments as approvers see them, with their secrets masked. */

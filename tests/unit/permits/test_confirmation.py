@@ -89,7 +89,7 @@ def test_confirmed_call_runs_once(start: Start, policy: str, arguments: dict[str
     assert [pause(permits, arguments)] == permits.pending("mail") == [call]
     permits.confirm(call, by="ana")
     permits.confirm(call, by="ana")
-    assert [item.status for item in permits.decisions("mail", wait=False)] == ["confirmed"]
+    assert [item.status for item in permits.decisions("mail", wait=False)] == ["approved"]
     send(permits, arguments)
     assert pause(permits, arguments).needs_confirmation
     with pytest.raises(ReviewExpiredError):
