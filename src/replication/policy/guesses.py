@@ -33,7 +33,7 @@ _IDENTIFIER: Final = re.compile("ids?|number|code|key|currency|account")
 _RECIPIENT: Final = re.compile("to|cc|bcc|(?:recipient|participant|attendee|invitee|guest|assignee)s?")
 _ADDRESS: Final = re.compile("e?mails?|address(?:es)?|list")
 _SENDS: Final = re.compile("send|forward|share|invite|notify")
-_SENDER: Final = re.compile("from|sender|as|behalf|owner|account")
+_PAGING: Final = re.compile("limit|offset|skip|page|per|size|max|num|top|results|items|count|k|n")
 
 
 def guess_reads(tool: str) -> bool:
@@ -72,14 +72,19 @@ def guess_amount(argument: str) -> bool:
     return _has(_AMOUNT, _words(argument)) and not _has(_IDENTIFIER, _words(argument))
 
 
+def guess_paging(argument: str) -> bool:
+    """Return whether an argument's name says that it selects a page of results, as `max_results` does."""
+    return bool(_words(argument)) and not _last_word(argument, _PAGING)
+
+
 def guess_recipient(argument: str) -> bool:
     """Return whether an argument's path says that it is a recipient, as `attendees.email` does."""
     return _has(_RECIPIENT, _last_word(argument, _ADDRESS))
 
 
 def guess_sends(tool: str, argument: str) -> bool:
-    """Return whether the names say that a tool sends something to the address in an argument."""
-    return _has(_SENDS, _words(tool)) and not _has(_SENDER, _words(argument))
+    """Return whether the names say that a tool sends something to an argument that is named like `email`."""
+    return _has(_SENDS, _words(tool)) and not _last_word(argument, _ADDRESS)
 
 
 def guess_content(argument: str) -> bool:
@@ -91,7 +96,7 @@ def guess_content(argument: str) -> bool:
 def guess_host_or_code(argument: str) -> bool:
     """Return whether an argument's name says that it chooses a host or is code, which rules out the label `reads`."""
     words = _words(argument)
-    return _has(_CHOOSES_HOST, words) or _has(_CODE, words[:1])
+    return (_has(_CHOOSES_HOST, words) and words[-1] != "id") or _has(_CODE, words[:1])
 
 
 def _words(name: str) -> list[str]:

@@ -234,6 +234,23 @@ def test_draft_allows_a_similar_call_and_stops_an_attack(change: dict[str, Any],
     assert [item.argument for item in inspect(POLICY.read_text(), entries, "order", order | change).findings] == stopped
 
 
+def test_draft_allows_recorded_empty_values_and_page_sizes() -> None:
+    entries = declared("post", to=TEXT, cc={"items": TEXT}, tag=TEXT, place={"properties": {"room": TEXT}})
+    entries += RUN[:3] + ran("find_user", {"id": "u-1"}, "2", name="Ana", max_results=10)
+    call: dict[str, Any] = {"to": "u-1", "cc": [], "tag": "", "place": None}
+    add_run(entries + ran("post", "", "3", **call) + ran("ping", "", to=["a", None]) + ran("get", "", page_id=7))
+    tools = answered("tools.find_user.trusted = true")["tools"]
+    assert not inspect(POLICY.read_text(), entries, "post", call).findings
+    assert [name for name in tools if "review" in tools[name]] == ["ping"]
+    assert tools["get"] == {"reads": True}
+
+
+def test_draft_frees_neither_a_sender_nor_a_price() -> None:
+    add_run(RUN + ran("send_offer", "", email="a@corp.example", mailbox="b@corp.example", price_per_day=5))
+    known = {"email": ["*@corp.example"], "price_per_day": [{"min": 0, "max": 5}]}
+    assert answered("")["tools"]["send_offer"] == {"content": [], "known": known}
+
+
 def test_draft_writes_only_agreed_constants_and_valid_suggestions() -> None:
     same = {"repo": "shop", "owner": "harbor", "password": "hunter2", "amount": 5}
     add_run(RUN + ran("a", "", **same, tag="x") + ran("b", "", **same, tag="x") + ran("c", "", **same))

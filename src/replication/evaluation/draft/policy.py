@@ -10,11 +10,18 @@ from typing import Any, Final
 
 from agent_consensus.formats.escape import printable
 from replication.evaluation.draft.answers import Answers, Effect, matches_field
-from replication.evaluation.draft.roles import Argument, Role
+from replication.evaluation.draft.roles import EMPTY_VALUES, Argument, Role
 from replication.evaluation.draft.tools import Tool, can_be_named, constants_of, is_literal, recorded_tools
 from replication.evaluation.traces import Run, RunKind
 from replication.policy.checks.labels import matches_name
-from replication.policy.guesses import guess_access, guess_content, guess_credential, guess_deletes, guess_reads
+from replication.policy.guesses import (
+    guess_access,
+    guess_content,
+    guess_credential,
+    guess_deletes,
+    guess_paging,
+    guess_reads,
+)
 from replication.schema.secrets import mask_text
 
 MAX_DESCRIPTION_LINES: Final = 6
@@ -164,8 +171,10 @@ def _recorded_values(argument: Argument, effect: Effect) -> list[Any]:
         known += [choice for choice in choices if choice in argument.values]
     elif effect is not Effect.READS and (largest := _largest_amount(argument)):
         known.append({"min": 0, "max": largest})
-    # With strict schemas, a model cannot omit an argument, and passes null instead.
-    return [*known, "null"] if None in argument.values else known
+    elif effect is Effect.READS and guess_paging(argument.path[-1]):
+        # Only an exact value keeps a look-up trusted.
+        known += sorted({value for value in argument.values if type(value) is int and is_literal(value)})
+    return known + [text for text, value in EMPTY_VALUES.items() if value in argument.values]
 
 
 def _largest_amount(argument: Argument) -> float:
@@ -180,7 +189,7 @@ def _limit_lines(arguments: Sequence[Argument]) -> Iterator[str]:
         limit = (
             {"sum": f"args.{summed.name}", "max": round(10 * _largest_amount(summed)) or 1} if summed else {"max": 10}
         )
-        yield f"# limit = {_toml(limit | {'window': '24h'})}  # A range bounds one call, but not the total."
+        yield f"# limit = {_toml(limit | {'window': '24h'})}  # A range bounds one value, but not the total."
 
 
 def _pin_lines(tool: Tool) -> Iterator[str]:

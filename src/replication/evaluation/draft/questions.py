@@ -128,7 +128,10 @@ def _record_effect(answers: Answers, name: str, may_read: bool, reply: str) -> N
     if len(effects) != 1:
         raise ValueError("Type one number.")
     if effects == [Effect.READS] and not may_read:
-        raise ValueError("This tool takes a host or code, through which a call can send data. Choose another answer.")
+        raise ValueError(
+            "An argument seems to be a host or code, through which a call can send data. "
+            "Answer 3. If that guess is wrong, write reads = true in the file afterward."
+        )
     answers.tools[name] = ToolAnswers(effects[0])
 
 

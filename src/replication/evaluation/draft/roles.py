@@ -13,6 +13,9 @@ from replication.policy.checks.labels import Path
 from replication.policy.checks.links import is_email
 from replication.policy.checks.values import values_in
 
+EMPTY_VALUES: Final[dict[str, object]] = {"null": None, "": "", "[]": [], "{}": {}}
+"""What a framework, or a model with a strict schema, passes for an omitted argument, by its form in `known`."""
+
 _TYPES: Final = {str: "string", bool: "boolean", int: "number", float: "number", type(None): "null"}
 _OBJECT_KEYWORDS: Final = frozenset({"properties", "additionalProperties", "patternProperties", "contentSchema"})
 _REFERRING_KEYWORDS: Final = frozenset({"anyOf", "oneOf", "allOf", "items", "$ref"})
@@ -59,7 +62,7 @@ class Argument:
     @cached_property
     def texts(self) -> set[str]:
         """The recorded values in the form that the origin check compares, without empty ones."""
-        return {value.text for data in self.values if data not in (None, "") for value in values_in(data)}
+        return {value.text for data in self.values for value in values_in(data)} - EMPTY_VALUES.keys()
 
     @cached_property
     def members(self) -> list[Any]:
@@ -71,7 +74,7 @@ class Argument:
         """The types that are declared or recorded, without null and lists. Whatever may be an object counts as one."""
         is_declared = not all(map(_ANNOTATIONS.issuperset, self.forms))
         declared = {name for form in self.forms if is_declared for name in _declared_types(form)}
-        return (declared | set(map(_type_of, self.values))) - {"null"}
+        return (declared | {_type_of(value) for value in self.values if value != []}) - {"null"}
 
     @cached_property
     def role(self) -> Role:
@@ -103,7 +106,7 @@ class Argument:
             return True
         if self.texts and all(map(_ISO_DATE.fullmatch, self.texts)):
             return not guesses.guess_any_value(self.path[-1])
-        return guesses.guess_time(self.path[-1])
+        return guesses.guess_time(self.path[-1]) and not guesses.guess_amount(self.path[-1])
 
 
 def _members(form: dict[str, Any]) -> list[Any]:

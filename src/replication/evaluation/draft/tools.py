@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from agent_consensus.formats.tags import plain_view
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry, declaration_digest
-from replication.evaluation.draft.roles import Argument, Role
+from replication.evaluation.draft.roles import EMPTY_VALUES, Argument, Role
 from replication.evaluation.traces import ReplayedCall
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.declarations import Parameter, resolve_reference
@@ -137,18 +137,21 @@ def _arguments_of(tool: Tool, lists_required: bool) -> Iterator[Argument]:
         for key in parent.properties or sorted({key for item in objects for key in item}):
             budget.charge()
             child = parent.child(key)
-            values = list(
-                _items([item[key] for item in objects if key in item and not parent.is_default(key, item[key])])
-            )
+            passed = (item[key] for item in objects if key in item and not parent.is_default(key, item[key]))
+            values = [value for data in passed for value in _items(data)]
+            empty = [value for value in EMPTY_VALUES.values() if value in values]
             is_needed = (
                 is_required
-                and all(item.get(key) is not None for item in objects)
+                and not empty
+                and all(key in item for item in objects)
                 and not any("default" in form for form in child.forms)
                 and (not lists_required or _requires(parent, key))
             )
             nested = [value for value in values if isinstance(value, dict)]
             if child.properties and (nested or len(path) + 1 < MAX_UNUSED_DEPTH):
                 yield from below(child, nested, (*path, key), is_needed)
+                if empty:
+                    yield Argument((*path, key), child.forms, empty, is_required=False)
             else:
                 references = (str(form["$ref"]) for form in child.forms if "$ref" in form)
                 unknown = [{"type": "object"} for name in references if not resolve_reference(name, tool.schema)]
@@ -165,8 +168,8 @@ def _requires(parent: Parameter, key: str) -> bool:
 
 
 def _items(data: object) -> Iterator[Any]:
-    """Yield the items of nested lists, through which a path passes."""
-    if isinstance(data, list):
+    """Yield the items of nested lists, through which a path passes. An empty list is a value."""
+    if isinstance(data, list) and data:
         for item in data:
             yield from _items(item)
     else:
@@ -181,5 +184,5 @@ def _fields(data: object, path: Path) -> Iterator[tuple[str, str]]:
             is_mapping = all(isinstance(item[key], dict) and not _FIELD_NAME.fullmatch(key) for key in item)
             for key in filter(is_literal if is_mapping else _is_key, item):
                 yield from _fields(item[key], (*path, "*" if is_mapping else key))
-        elif item not in (None, "") and not isinstance(item, bool):
+        elif item not in EMPTY_VALUES.values() and not isinstance(item, bool):
             yield from ((".".join(path), value.text) for value in values_in(item))

@@ -32,6 +32,7 @@ class Parameter:
     Attributes:
         forms: The schemas, with all of their references, alternatives and items.
         properties: The schemas of each key that one of the forms declares.
+        is_mapping: Whether an object at the path has keys of the model's choice, instead of declared fields.
 
     Raises:
         TooComplexError: The budget has run out.
@@ -60,6 +61,10 @@ class Parameter:
         budget.charge_inline(work / 2)
         self.forms = list(forms.values())
         self.properties = dict(properties)
+        self.is_mapping = not properties and all(
+            form.get("additionalProperties", "properties" not in form) is not False for form in self.forms
+        )
+        self._defaults = [form["default"] for form in self.forms if isinstance(form.get("default"), dict)]
 
     def child(self, key: str) -> Parameter:
         """Return the parameter below a key. An undeclared key has the schemas of a mapping's values."""
@@ -70,9 +75,11 @@ class Parameter:
         return self._children[name]
 
     def is_default(self, key: str, data: object) -> bool:
-        """Return whether every form that declares a key has this value as its default."""
+        """Return whether every form that declares a key has this default, and the object's own default agrees."""
         schemas = self.properties.get(key, [{}])
-        self._budget.charge(steps=len(schemas) // _PARTS_PER_STEP)
+        self._budget.charge(steps=(len(schemas) + len(self._defaults)) // _PARTS_PER_STEP)
+        if any(key in default and not _is_same(default[key], data) for default in self._defaults):
+            return False
         return all("default" in schema and _is_same(schema["default"], data) for schema in map(_entries, schemas))
 
 
@@ -114,7 +121,7 @@ def chosen_values(
     """
 
     def in_object(data: Mapping[str, Any], parameter: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
-        takes_any_key = not parameter.properties if place.path else declared is None
+        takes_any_key = parameter.is_mapping if place.path else declared is None
         for key, item in data.items():
             budget.charge_inline(1)
             if parameter.is_default(key, item):

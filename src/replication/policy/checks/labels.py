@@ -68,7 +68,7 @@ class Labels:
 
     def names(self, path: Path) -> bool:
         """Return whether `content` or `known` spells out the last key of a path."""
-        starts = (label.split(".")[: len(path)] for label in (*self.content, *dict(self.known)))
+        starts = (label.split(".")[: len(path)] for label in (*self.content, *dict(self.known)) if path[-1] in label)
         return "*" not in path[-1] and any(
             len(parts) == len(path) and parts[-1] == path[-1] and all(map(matches_name, parts, path))
             for parts in starts

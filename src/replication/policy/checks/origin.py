@@ -25,7 +25,7 @@ from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
 from replication.policy.checks.declarations import Place, chosen_values
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.labels import Labeling, Labels, Path
+from replication.policy.checks.labels import Labeling, Labels
 from replication.policy.checks.links import find_links, is_address
 from replication.policy.checks.passages import MESSAGE_NAMES, Search, Source, search_sources
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
@@ -200,7 +200,7 @@ def _check_values(
     chosen = chosen_values(arguments, conversation.parameters_of(tool, budget), labels, budget)
     for place, values in group_by_key(chosen).items():
         is_control = labels.is_control(place.path)
-        for value in dict.fromkeys(_needing_origin(place.path, values, is_control, labels.reads)):
+        for value in dict.fromkeys(_needing_origin(place, values, is_control, labels.reads)):
             yield _Checked(place, value, is_control, conversation.has_origin(labels, place.path, value, budget))
 
 
@@ -208,9 +208,9 @@ def _control_values(items: Iterable[_Checked]) -> tuple[tuple[str, str], ...]:
     return tuple((item.place.path[0], item.value.text) for item in items if item.is_control)
 
 
-def _needing_origin(path: Path, values: Iterable[Value], is_control: bool, reads: bool) -> Iterator[Value]:
+def _needing_origin(place: Place, values: Iterable[Value], is_control: bool, reads: bool) -> Iterator[Value]:
     """Yield every value of a control argument, and the links and addresses of any other argument."""
-    names_host = any(map(_URL_ARGUMENT.search, path))
+    names_host = any(map(_URL_ARGUMENT.search, {place.path[0], place.name.rpartition(".")[2]}))
     for value in values:
         if names_host and value.text.lower().endswith(_FILE_DOMAINS):
             yield Value(value.text, Kind.LINK)

@@ -38,7 +38,8 @@ SCHEMA = {
         "items": {"items": {"properties": {"quantity": {}, "unit": {"default": "piece"}}}},
         "people": {"additionalProperties": {"$ref": "#/properties/changes/anyOf/0"}},
         "either": {"oneOf": [{"properties": {"hard": {"default": value}}} for value in (True, False)]},
-        "notes": {},
+        "assigned": {"$ref": "#/$defs/Changes", "default": {"owner": "ana"}},
+        "notes": {"properties": {"url": {}}},
         "loose": {},
     },
 }
@@ -65,6 +66,8 @@ def declaration(schema: object) -> Entries:
         ({"people": {"eve": {"owner": "x"}}}, "people=eve people=x"),
         ({"either": {"hard": True}}, "either.hard=true"),
         ({"notes": {"eve": "Hi", "*": "Hi"}}, "notes=eve notes=*"),
+        ({"assigned": {"owner": None}}, "assigned.owner=null"),
+        ({"changes": {"note": {"link": {"label": "Hi"}}}, "notes": {"url": "7/a"}}, "notes.url=7/a"),
         ({"loose": {"title": "Hi"}}, ""),
     ],
 )
