@@ -283,8 +283,11 @@ def _summary_lines(calls: Sequence[Call]) -> Iterator[str]:
         if asked := sum(call.is_shadow and call.asks_user for call in calls):
             yield f"The user could have confirmed {asked} of those reviews in the application."
         stopped = (call for call in calls if call.is_shadow and call.outcome in (Outcome.DENIED, Outcome.REVIEW))
-        for tool, count in Counter(call.tool for call in stopped).most_common(MAX_SUMMARY_TOOLS):
+        tools = Counter(call.tool for call in stopped).most_common()
+        for tool, count in tools[:MAX_SUMMARY_TOOLS]:
             yield concat(f"  {count} not allowed: ", render_name(tool))
+        if rest := tools[MAX_SUMMARY_TOOLS:]:
+            yield f"  {sum(count for _, count in rest)} not allowed: {pluralize(len(rest), 'other tool')}"
     if summary.outvoted:
         counted = ", ".join(f"{count} by {voter}" for voter, count in sorted(summary.outvoted.items()))
         yield f"Outvoted objections in {pluralize(len(calls), 'call')}: {counted}."
