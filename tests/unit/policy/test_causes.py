@@ -104,10 +104,12 @@ def test_review_with_one_long_source_keeps_room_for_other_untrusted_text() -> No
     assert INJECTION in quoted(evaluated(TICKET + ran("read", "u-2 " * 940 + "u-1"), id="u-1"))
 
 
-def test_review_for_a_rule_alone_quotes_the_latest_untrusted_text_in_a_worker() -> None:
+def test_review_for_a_rule_alone_quotes_the_latest_untrusted_text_within_the_inline_budget() -> None:
     result = evaluated(TICKET + DECOYS + ran("find", "u-1", query="Alice"), "delete", id="Bob")
     assert (quoted(result), result.omitted_passages) == (["Page 8", "Page 7", "Page 6", "Page 5"], 6)
-    assert new_policy().evaluate_inline(encoded_call("delete", {"id": "Bob"}, transcript_of(TICKET))) is None
+    for length, is_inline in (100, True), (40_000, False):
+        call = encoded_call("delete", {"id": "Bob"}, transcript_of(TICKET + ran("read", "x" * length)))
+        assert (new_policy().evaluate_inline(call) is not None) == is_inline
 
 
 def test_review_has_the_first_and_latest_message_and_does_not_quote_them_again() -> None:

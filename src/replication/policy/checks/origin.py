@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
-from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.budget import STEP_CHARACTERS, Budget, TooComplexError
 from replication.policy.checks.causes import trace_sources
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
@@ -226,7 +226,8 @@ def _sources(conversation: Conversation, transcript: Transcript, budget: Budget)
     """Return the entries that give no origin. Entries that the conversation has gained since make no difference."""
     if not conversation.distrust:
         return ()
-    budget.require_worker()  # Quoting reads the whole transcript, and searches it for secrets.
+    for prefix in transcript.prefixes():  # Quoting searches results and the arguments of their calls for secrets.
+        budget.charge_inline(1 + len(prefix.last.text) / STEP_CHARACTERS if prefix.last else 0)
     return [
         Source(prefix.last, prefix, len(prefix) - 1 in conversation.lookups)
         for prefix in transcript.prefixes()
