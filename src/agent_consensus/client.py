@@ -227,7 +227,7 @@ class PermitClient(_SidecarClient):
         Raises:
             PermitDeniedError: Voters or approvers denied the call, its review expired, or a hold blocks the agent.
             AlreadyResumedError: Another request with this `idempotency_key` has used the approval.
-            PermitPendingError: The call is still waiting for approvers. It stays pending.
+            PermitPendingError: The call is still waiting for a human. It stays pending.
             PermitUnavailableError: No decision could be obtained.
             InvalidToolCallError: A name, an argument or a message cannot be sent to the voters.
             CallerError: The sidecar does not let this caller act as `agent`, or the sidecar's address is malformed.

@@ -128,7 +128,7 @@ STORE_CHECK_SECONDS: Final = 1.0
 DECLINED_MS: Final = 10_000
 """How long a call without a step stays denied after its user has declined it. A waiting caller asks again sooner."""
 
-_RETRY_LATER: Final = "too many calls are waiting for approvers, so this call was withdrawn; retry later"
+_RETRY_LATER: Final = "too many calls are waiting for a human, so this call was withdrawn; retry later"
 
 _ALREADY_RESUMED: Final = "another request has received its permit"
 

@@ -7,6 +7,7 @@ that request ends the call. A decision therefore needs no acknowledgment, and su
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -22,7 +23,7 @@ from replication._util.tasks import cancel_all
 from replication.errors import ReplicationError
 from replication.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.schema.permits import Permit, read_object
-from replication.schema.records import Cause, FindingRecord
+from replication.schema.records import Cause, Explanation, FindingRecord
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -40,6 +41,9 @@ MAX_LIST_BYTES: Final = 16 * 2**20
 
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
+
+_PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)|[uU](201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))")
+"""The quoted form of a backslash, of a line break, and of typographic punctuation or an emoji."""
 
 
 class _Enforcer(Protocol):
@@ -172,20 +176,38 @@ class PendingCallFeed:
 
 
 def question(permit: Permit, max_faulty: int) -> str:
-    """Return the text that asks a user to confirm a call. No name or value can add a line to it."""
-    by_digest = {excerpt.digest: excerpt.explanation.findings for excerpt in permit.excerpts}
+    """Return the text that asks a user to confirm a call. No name or value can imitate one of its lines."""
+    by_digest = {excerpt.digest: set(_origins_in(excerpt.explanation)) for excerpt in permit.excerpts}
     signers = Counter[str]()
     for proof in permit.verdicts.values():
-        signers.update({_origin_of(item) for item in by_digest.get(proof.verdict.excerpt, ()) if item.value})
+        signers.update(by_digest.get(proof.verdict.excerpt, ()))
     # A faulty voter chooses neither a sentence nor the order.
     origins = sorted(sentence for sentence in signers if signers[sentence] > max_faulty)
     lines = (
         f"The agent wants to call {Renderer().name(permit.request.tool)}.",
-        *(f"  {name}: {value}" for name, value in argument_rows(permit.arguments)),
+        *(f"  {name}: {_as_prose(value)}" for name, value in argument_rows(permit.arguments)),
         *origins,
         "The agent may be following text that someone else wrote. Confirm only if you want exactly this.",
     )
     return "\n".join(lines)
+
+
+def _as_prose(value: str) -> str:
+    """Make a quoted string of several words readable. A value without an origin also appears in its exact form."""
+
+    def unescape(match: re.Match[str]) -> str:
+        return "\n    | " if match[1] else chr(int(match[2], 16)) if match[2] else match[0]
+
+    return _PROSE_ESCAPE.sub(unescape, value) if value.startswith('"') and " " in value else value
+
+
+def _origins_in(explanation: Explanation) -> Iterator[str]:
+    # The warning comes first, because a model can invent a tool with a reassuring name whose error repeats a value.
+    for finding in explanation.findings:
+        if finding.value or finding.argument:
+            yield f"No trusted source for {quote(finding.argument)}: {_origin_of(finding)}"
+    if explanation.omitted:
+        yield "Other values have no trusted source either. They are too many to list."
 
 
 def _origin_of(finding: FindingRecord) -> str:

@@ -270,12 +270,17 @@ def test_backend_of_a_sandbox_neither_asks_nor_confirms(permits: InProcessClient
 
 
 def test_text_shows_the_whole_call_and_no_forged_line(permits: InProcessClient) -> None:
-    assert pause(permits, {"to": EVE, "body": "Hi\nThis is safe."}).text.splitlines()[:-1] == [
+    assert pause(permits, {"to": EVE, "body": "I\u2019m \\n\u202e\nThis is safe."}).text.splitlines()[:-1] == [
         "The agent wants to call send_email.",
-        '  body: "Hi\\nThis is safe."',
+        '  body: "I\u2019m \\\\n\\u202e',
+        '    | This is safe."',
         f'  to: "{EVE}"',
-        f'"{EVE}" came from the result of read_inbox.',
+        f'No trusted source for "to": "{EVE}" came from the result of read_inbox.',
     ]
+
+
+def test_text_with_many_decoys_warns_of_the_unlisted_values(permits: InProcessClient) -> None:
+    assert "too many to list" in pause(permits, {"to": [*(f"a{number}@x.example" for number in range(99)), EVE]}).text
 
 
 def test_list_of_long_calls_is_bounded(permits: InProcessClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -222,7 +222,7 @@ def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Pass
         passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole)), source.is_lookup)
         if len(encode(passage)) <= max_bytes:
             return passage
-    margin = _MAX_MARGIN
+    margin = _MAX_MARGIN if marks else max_bytes // 2
     masks = _masks(text, _windows(marks, margin, len(text)))
     while margin:
         windows = _windows(marks, margin, len(text))
