@@ -204,7 +204,7 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
         assert [outcome("read_file", path=str(file)) for file in files] == ["deny"] * 3 + ["allow"] * 2
 
         save(checks, "def def", f"NOT RELOADED: {policy}:")
-        save(policy, f"{labels}dney = false", f"NOT RELOADED: {policy}:6")
+        save(policy, f"{labels}dney = false", f"NOT RELOADED: {policy}:9")
         assert outcome("send_email", to="ana@example.com") == "deny"
         save(policy, labels)
         assert outcome("send_email", to="ana@example.com") == "allow"
