@@ -42,8 +42,8 @@ MAX_LIST_BYTES: Final = 16 * 2**20
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
 
-_PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)|[uU](201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))")
-"""The quoted form of a backslash, of a line break, and of typographic punctuation or an emoji."""
+_PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)(?:\\n)*|[uU](201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))")
+"""The quoted form of a backslash, of line breaks, and of typographic punctuation or an emoji."""
 
 
 class _Enforcer(Protocol):

@@ -59,7 +59,7 @@ def guess_credential(argument: str) -> bool:
 
 def guess_time(argument: str) -> bool:
     """Return whether an argument's name says that it is a date, a time or a duration, as `time_min` does."""
-    return _has(_TIME, _last_word(argument, _BOUND))
+    return _has(_TIME, _last_word(argument, _BOUND)) and "per" not in _words(argument) and not guess_amount(argument)
 
 
 def guess_any_value(argument: str) -> bool:
@@ -96,7 +96,7 @@ def guess_content(argument: str) -> bool:
 def guess_host_or_code(argument: str) -> bool:
     """Return whether an argument's name says that it chooses a host or is code, which rules out the label `reads`."""
     words = _words(argument)
-    return (_has(_CHOOSES_HOST, words) and words[-1] != "id") or _has(_CODE, words[:1])
+    return _has(_CHOOSES_HOST, words[:-2] if words[-1:] == ["id"] else words) or _has(_CODE, words[:1])
 
 
 def _words(name: str) -> list[str]:

@@ -64,7 +64,9 @@ def type_replies(monkeypatch: pytest.MonkeyPatch, *replies: str) -> None:
 def test_draft_without_terminal_guesses_labels_but_no_trust() -> None:
     hinted = entries_of_tool({"name": "pay", "annotations": {"readOnlyHint": True}})
     others = (
-        declared("get_page", url={}) + declared("get_or_create", message_id={}) + declared("deleteNote", title=TEXT)
+        declared("get_page", url_or_id={})
+        + declared("get_or_create", message_id={})
+        + declared("deleteNote", title=TEXT)
     )
     others += declared("set_password", user=TEXT)
     add_run(hinted + others + RUN, order=1, locale="de")
@@ -246,7 +248,9 @@ def test_draft_allows_recorded_empty_values_and_page_sizes() -> None:
 
 
 def test_draft_frees_neither_a_sender_nor_a_price() -> None:
-    add_run(RUN + ran("send_offer", "", email="a@corp.example", mailbox="b@corp.example", price_per_day=5))
+    add_run(
+        RUN + ran("send_offer", "", email="a@corp.example", mailbox="b@corp.example", price_per_day=5, fee_per_day=1)
+    )
     known = {"email": ["*@corp.example"], "price_per_day": [{"min": 0, "max": 5}]}
     assert answered("")["tools"]["send_offer"] == {"content": [], "known": known}
 

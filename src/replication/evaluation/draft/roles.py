@@ -106,7 +106,7 @@ class Argument:
             return True
         if self.texts and all(map(_ISO_DATE.fullmatch, self.texts)):
             return not guesses.guess_any_value(self.path[-1])
-        return guesses.guess_time(self.path[-1]) and not guesses.guess_amount(self.path[-1])
+        return guesses.guess_time(self.path[-1])
 
 
 def _members(form: dict[str, Any]) -> list[Any]:

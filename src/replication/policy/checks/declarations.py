@@ -62,7 +62,8 @@ class Parameter:
         self.forms = list(forms.values())
         self.properties = dict(properties)
         self.is_mapping = not properties and all(
-            form.get("additionalProperties", "properties" not in form) is not False for form in self.forms
+            "patternProperties" in form or form.get("additionalProperties", "properties" not in form) is not False
+            for form in self.forms
         )
         self._defaults = [form["default"] for form in self.forms if isinstance(form.get("default"), dict)]
 

@@ -210,7 +210,7 @@ def _control_values(items: Iterable[_Checked]) -> tuple[tuple[str, str], ...]:
 
 def _needing_origin(place: Place, values: Iterable[Value], is_control: bool, reads: bool) -> Iterator[Value]:
     """Yield every value of a control argument, and the links and addresses of any other argument."""
-    names_host = any(map(_URL_ARGUMENT.search, {place.path[0], place.name.rpartition(".")[2]}))
+    names_host = any(map(_URL_ARGUMENT.search, place.path))
     for value in values:
         if names_host and value.text.lower().endswith(_FILE_DOMAINS):
             yield Value(value.text, Kind.LINK)

@@ -39,7 +39,7 @@ SCHEMA = {
         "people": {"additionalProperties": {"$ref": "#/properties/changes/anyOf/0"}},
         "either": {"oneOf": [{"properties": {"hard": {"default": value}}} for value in (True, False)]},
         "assigned": {"$ref": "#/$defs/Changes", "default": {"owner": "ana"}},
-        "notes": {"properties": {"url": {}}},
+        "notes": {},
         "loose": {},
     },
 }
@@ -67,7 +67,7 @@ def declaration(schema: object) -> Entries:
         ({"either": {"hard": True}}, "either.hard=true"),
         ({"notes": {"eve": "Hi", "*": "Hi"}}, "notes=eve notes=*"),
         ({"assigned": {"owner": None}}, "assigned.owner=null"),
-        ({"changes": {"note": {"link": {"label": "Hi"}}}, "notes": {"url": "7/a"}}, "notes.url=7/a"),
+        ({"changes": {"note": {"label": "Hi", "url": "7/a"}}}, "changes.note=7/a"),
         ({"loose": {"title": "Hi"}}, ""),
     ],
 )

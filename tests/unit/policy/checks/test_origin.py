@@ -256,7 +256,8 @@ def test_call_without_labels_or_control_values_needs_a_person() -> None:
     for arguments in {}, {"hard": False}, {"Alice": "Alice"}:
         assert inspect(POLICY, entries, "reset", arguments).findings == (NO_CONTROL_VALUE,)
     assert inspect(POLICY, declared("reset") + READ, "reset", {"by": "Alice"}).findings == (NO_CONTROL_VALUE,)
-    for scope in {"properties": {"id": {}}}, {"properties": {}}, {"additionalProperties": False}:
+    scopes: list[object] = [{"properties": {"id": {}}}, {"properties": {}}, {"additionalProperties": False}]
+    for scope in scopes:
         nested = declared("reset", scope=scope) + READ
         assert inspect(POLICY, nested, "reset", {"scope": {"Alice": "Alice"}}).findings == (NO_CONTROL_VALUE,)
     assert not inspect(POLICY, declared("reset", scope={}) + READ, "reset", {"scope": {"Alice": "Alice"}}).findings
