@@ -43,7 +43,7 @@ def test_guide_shows_the_text_of_its_example(page: str, example: str) -> None:
 
 def test_http_reference_names_every_route_and_field() -> None:
     spans = {span.partition("?")[0] for span in code_spans(DOCS / "reference/http-api.md")}
-    requests = (protocol.PermitBody, protocol.TranscriptIncrement, protocol.CallQuery, protocol.CallReference)
+    requests = (protocol.PermitBody, protocol.TranscriptIncrement, protocol.CallQuery, protocol.Confirmation)
     responses = (protocol.Allowed, protocol.Replaced, protocol.Refusal, protocol.CallList, Status)
     assert {f"{route.method} {route.path}" for route in ROUTES} - spans == set()
     assert {field.name for message in (*requests, *responses) for field in structs.fields(message)} - spans == set()
