@@ -146,6 +146,7 @@ def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> Non
         transcript="c" * 64,
         request=Raw(b'{"cwd":"/"}'),
         conversation="ticket-7",
+        confirmed_by="ana",
         claim=Claim("a" * 32, "1" * 16),
         review=withdrawal_hash(REVIEW_KEY),
     )
