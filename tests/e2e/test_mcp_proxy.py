@@ -375,7 +375,7 @@ def test_proxy_redefined_tool_loses_its_labels(cluster: Cluster, start_proxy: St
         proxy.request("ping", page={"tools": [changed]}, send=LIST_CHANGED)
     assert proxy.call(SMALL | {"account": "EVE-1"}, "read_balance") == "pending"
     if way == "announced":  # The value is in the server's instructions.
-        assert "appears in" in cluster.acp("show", *until(lambda: pending_ids(cluster, proxy.agent))).out
+        assert "came from" in cluster.acp("show", *until(lambda: pending_ids(cluster, proxy.agent))).out
 
 
 def test_proxy_refuses_calls_while_server_lists_no_tools_or_tool_is_restricted(
