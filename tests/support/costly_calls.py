@@ -29,6 +29,9 @@ reads = true
 trusted = true
 [tools.listed]
 known = {{ to = {json.dumps([f"*@{number}.example" for number in range(500)])} }}
+[tools.reviewed]
+content = ["*"]
+review = "untrusted"
 [tools.ruled]
 content = ["*"]
 deny = {json.dumps(["args.a != args.a || " * 10 + "false"] * 19)}
@@ -113,6 +116,9 @@ FAMILIES: dict[str, Callable[[int], CostlyCall]] = {
     "many paths": lambda size: CostlyCall(user("a"), "read_ticket", {"paths": _words(size, "/{}").split()}),
     "path patterns": lambda size: CostlyCall(user("a"), "read_ticket", {"paths": _words(size, "*{}*").split()}),
     "many secrets": lambda size: CostlyCall(user("a"), "send", {"body": _words(size, "ghp_{}" + "a" * 33)}),
+    "quoted secrets": lambda size: CostlyCall(
+        user("a") + ran("read_ticket", _words(size // 4, "AKIA{}" + "A" * 13).upper()) * 4, "reviewed"
+    ),
     "long rules": lambda size: CostlyCall(user("a"), "ruled", {"a": [[]] * (size // 3)}),
     "long rules on nested lists": lambda size: CostlyCall(user("a"), "ruled", {"a": [[[[[[[[[]]]]]]]]] * (size // 17)}),
     "links after a large index": lambda size: CostlyCall(user(_words(size, "{}.co")), history=_large_index(4)),

@@ -307,3 +307,13 @@ def test_draft_with_several_agents_or_existing_file_writes_nothing() -> None:
     written = POLICY.read_text()
     assert main(["policy", "draft", str(TRACES), "--agent", "desk2"]) == ExitCode.USAGE
     assert POLICY.read_text() == written
+
+
+def test_eval_of_an_edited_draft_warns_of_a_misspelled_path(capsys: pytest.CaptureFixture[str]) -> None:
+    add_run(RUN)
+    draft()
+    POLICY.write_text(POLICY.read_text().replace('["body"]', '["body", "mail.body"]'))
+    capsys.readouterr()
+    assert main(["eval", str(TRACES), "--policy", str(POLICY), "--json"]) == ExitCode.OK
+    [warning] = json.loads(capsys.readouterr().out)["warnings"]
+    assert '"mail.body"' in warning

@@ -232,7 +232,10 @@ class Conversation:
                 return
         self._schemas[entry.tool] = None  # A declaration that cannot be read declares no parameter.
         with suppress(ValueError, LookupError, TypeError):
-            self._schemas[entry.tool] = outline(parse_literal(self._read(entry))["parameters"])
+            schema = parse_literal(self._read(entry))["parameters"]
+            self._reading_budget.charge_inline(0)  # Each pass over a long schema can use up the time.
+            self._schemas[entry.tool] = outline(schema)
+            self._reading_budget.charge_inline(0)
         self._names_size += _size_of(self._schemas[entry.tool])
 
     def _add_call(self, entry: TranscriptEntry) -> None:
