@@ -445,7 +445,7 @@ BUGS: Final = (
     _bug("racing-calls-share-approval", "a call runs although an identical call has just used the approval", f"{DEPLOYMENT}crashes",
          (_ENFORCER, "if not await self.in_store(partial(self._store.finish,", "if None is await self.in_store(partial(self._store.finish,")),
     _bug("withdrawal-only-sent", "the sidecar tells the voters about a withdrawal, but keeps the call redeemable", f"{DEPLOYMENT}crashes",
-         (_ENFORCER, "if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN)):", "if True:")),
+         (_ENFORCER, "await self.in_store(finish) and not stored.asks_user", "not stored.asks_user")),
     _bug("expired-call-only-hidden", "a call that is withdrawn while the sidecar's clock is ahead can run later", f"{DEPLOYMENT}clock of the sidecar ahead",
          ("permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
          ("permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, host_time_ms())).fetchone()')),
@@ -455,7 +455,7 @@ BUGS: Final = (
          ("storage/verdict_log.py", "self._tail.readall().splitlines()", "()")),
     # Limits and grants.
     _bug("limited-signed-as-allow", "a call under a limit gets a permit without a charge", f"{DEPLOYMENT}limits filled",
-         ("node/core/permit_evaluator.py", "VerdictValue.LIMITED if evaluation.charges else VerdictValue.ALLOW", "VerdictValue.ALLOW")),
+         ("node/core/permit_evaluator.py", "(VerdictValue.LIMITED if evaluation.charges else ", "(")),
     _bug("maximum-unchecked", "the ledger charges every call whose verdicts found room", f"{DEPLOYMENT}limits filled",
          (_VALIDATE, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
     _bug("charges-not-added", "a charged call adds nothing to its totals", f"{DEPLOYMENT}limits filled",
