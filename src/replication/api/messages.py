@@ -736,6 +736,12 @@ class FollowedGroup(Struct, frozen=True):
     approve: int
     reject: int
     changes: bool = False
+    in_file: bool = False
+    """Whether a policy file names the group. Such a group decides only on calls and grants."""
+
+    def required_domains(self, max_faulty: int) -> int:
+        """Return the number of trust domains that the approvals must span. Only a file can choose fewer than f + 1."""
+        return min(self.approve, max_faulty + 1) if self.in_file else max_faulty + 1
 
 
 class ToolApprovers(Struct, frozen=True):
@@ -750,6 +756,13 @@ class FileApprovers(Struct, frozen=True):
 
     agents: tuple[str, ...]
     tools: tuple[ToolApprovers, ...]
+    approvers: FollowedGroup | None = None
+    """The key at the top of the file."""
+
+    @property
+    def by_table(self) -> dict[str, FollowedGroup]:
+        """The group of each key by the name of its table, which is empty for the top of the file."""
+        return ({"": self.approvers} if self.approvers else {}) | {table.tool: table.approvers for table in self.tools}
 
 
 class ApproverPolicy(Struct, frozen=True):
@@ -763,8 +776,8 @@ class ApproverPolicy(Struct, frozen=True):
     @property
     def groups(self) -> list[FollowedGroup]:
         """Every group that the node follows on some proposal."""
-        by_tool = (table.approvers for file in self.files for table in file.tools)
-        return list(dict.fromkeys(filter(None, (self.default, *by_tool))))
+        in_files = (followed for file in self.files for followed in file.by_table.values())
+        return list(dict.fromkeys(filter(None, (self.default, *in_files))))
 
 
 class Backlog(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The policy by which a voter follows approvers: its default group, and the groups that policy files name for tools."""
+"""The policy by which a voter follows approvers: its default group, and the groups that policy files name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.policy.checks.labels import matches_name, restricts
-from replication.policy.file.format import PolicyFile
+from replication.policy.file.format import ApproversTable, PolicyFile
 from replication.policy.file.loading import PolicySet
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
@@ -29,7 +29,7 @@ def approver_policy_of(settings: PolicySettings, policy_set: PolicySet | None) -
     """Return the policy that a `[policy]` table and its files describe, or None if they name no group."""
     default = default_group(settings)
     files = () if policy_set is None else tuple(_file_approvers(file.content) for file in policy_set.files)
-    if any(file.tools for file in files):
+    if any(file.by_table for file in files):
         return ApproverPolicy(default, files)
     return None if default is None else ApproverPolicy(default)
 
@@ -45,7 +45,7 @@ def follow_approvers(
 
     The voter approves once each group that applies has approved, and rejects once one of them has rejected.
 
-    In each group, the approvers' device keys must span at least f + 1 trust domains, unless they reject an action in
+    In each group, the approvers' device keys must span the required trust domains, unless they reject an action in
     `SAFE_TO_REJECT`. A group never approves while enough of its members have rejected, whatever their trust domains.
 
     The default group decides governance proposals only if its `changes` is set, because control over governance implies
@@ -70,25 +70,29 @@ def default_group(settings: PolicySettings) -> FollowedGroup | None:
 
 
 def groups_for(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> list[FollowedGroup]:
-    """Return the groups that a voter follows on a proposal. All of them must approve."""
-    tables = tool_approvers(policy, proposal)
+    """Return the groups that a voter follows on a proposal. All of them must approve.
+
+    On a call or a grant, a tool's `approvers` replace those of its file, which replace the default group.
+    """
+    tool, fixed_parts = tool_of(proposal)
+    names = lineage(account_of(proposal.target, fixed_parts)) if tool else ()
+    # This is the file that `PolicySet.select` returns.
+    file = next((file for name in names for file in policy.files if name in file.agents), FileApprovers((), ()))
+    tables = [table for table in file.tools if restricts(table.tool, tool)]
     groups = [table.approvers for table in tables]
-    # Replacing the default group can make approval easier, so only a table that matches the tool's whole name replaces
-    # that group. Labels follow the same rule.
-    is_replaced = any(matches_name(table.tool, tool_of(proposal)[0]) for table in tables)
-    if policy.default is not None and not is_replaced and (policy.default.changes or proposal.action != GOVERNANCE):
-        groups.append(policy.default)
+    # Replacing a group can make approval easier, so only a table that matches the tool's whole name replaces that
+    # group. Labels follow the same rule.
+    is_replaced = any(matches_name(table.tool, tool) for table in tables)
+    general = file.approvers or policy.default
+    if general is not None and not is_replaced and (general.changes or proposal.action != GOVERNANCE):
+        groups.append(general)
     return list(dict.fromkeys(groups))
 
 
-def tool_approvers(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> list[ToolApprovers]:
-    """Return the `approvers` keys that cover a call or a grant. The file is the one that `PolicySet.select` returns."""
-    tool, fixed_parts = tool_of(proposal)
-    if not tool:
-        return []
-    names = lineage(account_of(proposal.target, fixed_parts))
-    tables = next((file.tools for name in names for file in policy.files if name in file.agents), ())
-    return [table for table in tables if restricts(table.tool, tool)]
+def mandatory_groups(policy: ApproverPolicy | None, proposal: Proposal | ProposalInfo) -> list[str]:
+    """Return the names of the groups that an operator cannot bypass: all of them, if a policy file names any."""
+    groups = [] if policy is None else groups_for(policy, proposal)
+    return sorted({followed.group for followed in groups}) if any(followed.in_file for followed in groups) else []
 
 
 def tool_of(proposal: Proposal | ProposalInfo) -> tuple[str, int]:
@@ -106,7 +110,7 @@ def group_problem(followed: FollowedGroup, epoch: Epoch) -> str:
     for needed, purpose in (
         (followed.approve, "to approve"),
         (followed.reject, "to reject"),
-        (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
+        (followed.required_domains(epoch.max_faulty), "to cover f + 1 trust domains"),
     ):
         if size < needed:
             count = pluralize(needed, "approver")
@@ -114,25 +118,28 @@ def group_problem(followed: FollowedGroup, epoch: Epoch) -> str:
     return ""
 
 
-def require_tool_groups(policy_set: PolicySet | None, epoch: Epoch, exempt: Collection[FollowedGroup] = ()) -> None:
-    """Raise `PolicyError` with the file and the line if the approvers of a tool could never approve."""
+def require_file_groups(policy_set: PolicySet | None, epoch: Epoch, exempt: Collection[FollowedGroup] = ()) -> None:
+    """Raise `PolicyError` with the file and the line if the approvers that a file names could never approve."""
     for file in () if policy_set is None else policy_set.files:
-        for table in _file_approvers(file.content).tools:
-            if table.approvers not in exempt and (problem := group_problem(table.approvers, epoch)):
+        for table, followed in _file_approvers(file.content).by_table.items():
+            if followed not in exempt and (problem := group_problem(followed, epoch)):
                 raise file.error(
-                    ("tools", table.tool, "approvers"),
+                    ("tools", table, "approvers") if table else ("approvers",),
                     f"{problem} Correct the key, or list the approvers as @NAME under [approval.groups] in the voting "
                     "rules: with --rules for a new cluster, and otherwise with acp admin rules propose.",
                 )
 
 
 def _file_approvers(file: PolicyFile) -> FileApprovers:
-    tools = (
-        ToolApprovers(name, FollowedGroup(table.approvers.group, table.approvers.count, reject=1))
-        for name, table in file.tools.items()
-        if table.approvers is not None
+    return FileApprovers(
+        (EVERY_TARGET,) if file.agents is None else file.agents,
+        tuple(ToolApprovers(name, _followed(table.approvers)) for name, table in file.tools.items() if table.approvers),
+        _followed(file.approvers) if file.approvers else None,
     )
-    return FileApprovers((EVERY_TARGET,) if file.agents is None else file.agents, tuple(tools))
+
+
+def _followed(key: ApproversTable) -> FollowedGroup:
+    return FollowedGroup(key.group, key.count, reject=1, in_file=True)
 
 
 def _group_vote(
@@ -149,7 +156,8 @@ def _group_vote(
     value = VoteValue.REJECT if is_vetoed else VoteValue.APPROVE
     names = sorted(name for name, approval in members.items() if approval.value == value)
     devices = filter(None, (approvers[name].device(members[name].key) for name in names))
-    spans_domains = count_trust_domains(device.trust_domains for device in devices) > epoch.max_faulty
+    domains = count_trust_domains(device.trust_domains for device in devices)
+    spans_domains = domains >= followed.required_domains(epoch.max_faulty)
     if is_vetoed:
         is_decided = spans_domains or action in SAFE_TO_REJECT
     else:

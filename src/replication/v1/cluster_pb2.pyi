@@ -325,7 +325,7 @@ Global___ApproverPolicy: _TypeAlias = ApproverPolicy  # noqa: Y015
 
 @_typing.final
 class FollowedGroup(_message.Message):
-    """A group of approvers that a node follows. The approvals must come from device keys in at least f + 1 trust domains."""
+    """A group of approvers that a node follows."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -333,6 +333,7 @@ class FollowedGroup(_message.Message):
     APPROVE_FIELD_NUMBER: _builtins.int
     REJECT_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    IN_FILE_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The name of the group of approvers."""
     approve: _builtins.int
@@ -341,6 +342,10 @@ class FollowedGroup(_message.Message):
     """The number of rejections at which the node votes to reject."""
     changes: _builtins.bool
     """Whether the policy also applies to governance proposals, which change voters, approvers or voting rules."""
+    in_file: _builtins.bool
+    """Whether a policy file names the group. The approvals must then come from min(`approve`, f + 1) trust domains, and
+    otherwise from f + 1.
+    """
     def __init__(
         self,
         *,
@@ -348,10 +353,11 @@ class FollowedGroup(_message.Message):
         approve: _builtins.int = ...,
         reject: _builtins.int = ...,
         changes: _builtins.bool = ...,
+        in_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approve", b"approve", "changes", b"changes", "group", b"group", "reject", b"reject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approve", b"approve", "changes", b"changes", "group", b"group", "in_file", b"in_file", "reject", b"reject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,6 +371,7 @@ class FileApprovers(_message.Message):
 
     AGENTS_FIELD_NUMBER: _builtins.int
     TOOLS_FIELD_NUMBER: _builtins.int
+    APPROVERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The agents of the file, or "*" for the default file."""
@@ -373,15 +380,20 @@ class FileApprovers(_message.Message):
     def tools(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolApprovers]:
         """The tables that have the key."""
 
+    @_builtins.property
+    def approvers(self) -> Global___FollowedGroup:
+        """The key at the top of the file, if it has one."""
+
     def __init__(
         self,
         *,
         agents: _abc.Iterable[_builtins.str] | None = ...,
         tools: _abc.Iterable[Global___ToolApprovers] | None = ...,
+        approvers: Global___FollowedGroup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["approvers", b"approvers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "tools", b"tools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "approvers", b"approvers", "tools", b"tools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

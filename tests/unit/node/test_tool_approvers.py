@@ -1,4 +1,4 @@
-"""Tests for the approvers that a policy file names for a tool."""
+"""Tests for the approvers that a policy file names."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
-from replication.policy.approvers import approver_policy_of, groups_for, require_tool_groups
+from replication.policy.approvers import approver_policy_of, groups_for, require_file_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
+from replication.schema.connections import CONNECT
 from replication.schema.grants import GrantScope
 from replication.schema.records import PendingCall
 from replication.schema.voting_rules import ClusterRules
@@ -28,6 +29,11 @@ FILES = {
         tools."pay*".approvers = { group = "leads", count = 1 }
         tools.pay_abroad.approvers = { group = "finance", count = 2 }
         tools.close.approvers = { group = "leads", count = 3 }
+    """,
+    "shop.toml": """
+        agents = ["shop"]
+        approvers = { group = "leads", count = 1 }
+        tools.pay.approvers = { group = "finance", count = 2 }
     """,
     "lax.toml": 'agents = ["bank/lax"]',
     "default.toml": 'tools."*".approvers = { group = "finance", count = 2 }',
@@ -57,6 +63,10 @@ def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
         ("bank/lax", 1, "pay", "leads"),
         ("bank/lax", 2, "pay", "oncall"),
         ("other", 1, "pay", "finance"),
+        ("shop", 1, "unknown", "leads"),
+        ("shop", 1, CONNECT, "leads"),
+        ("shop", 1, "pay", "finance"),
+        ("shop", 1, "PAY", "finance leads"),
     ],
 )
 def test_groups_of_a_call_or_grant_depend_on_fixed_name_and_tool(
@@ -73,8 +83,8 @@ def test_groups_of_a_call_or_grant_depend_on_fixed_name_and_tool(
     ("tool", "votes", "expected"),
     [
         ("pay", "+olga +omar", ""),
-        ("pay", "+lea", ""),  # One trust domain is too few, whatever the count.
-        ("pay", "+lea +leo", "approve"),
+        ("pay", "+lea", "approve"),
+        ("PAY", "+lea", ""),
         ("pay", "+lea +leo -lou", "reject"),
         ("close", "+lea +leo", ""),
         ("pay_abroad", "+lea +leo", ""),
@@ -102,9 +112,12 @@ def test_voter_approves_only_after_every_group_even_manually(
 
 @pytest.mark.parametrize(
     "keys",
-    ['"laeds", count = 2', '"leads", count = 4', '"solo", count = 1', '"leads", count = 0', '"leads"', '"", count = 2'],
+    ['"laeds", count = 2', '"leads", count = 4', '"solo", count = 2', '"leads", count = 0', '"leads"', '"", count = 2'],
 )
-def test_approvers_that_could_never_approve_fail_with_file_and_line(builder: LedgerBuilder, keys: str) -> None:
-    files = {"p.toml": f"[tools.pay]\napprovers = {{ group = {keys} }}"}
+@pytest.mark.parametrize("table", ["", "[tools.pay]"])
+def test_approvers_that_could_never_approve_fail_with_file_and_line(
+    builder: LedgerBuilder, table: str, keys: str
+) -> None:
+    files = {"p.toml": f"{table}\napprovers = {{ group = {keys} }}"}
     with pytest.raises(PolicyError, match=r"^p\.toml:2"):
-        require_tool_groups(parse_policy(files), builder.application.epoch)
+        require_file_groups(parse_policy(files), builder.application.epoch)

@@ -326,7 +326,7 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
                 "Correct the group in the node's settings or policy file, or add it to the voting rules.",
             )
             continue
-        needed = max(followed.approve, followed.reject, cluster.f + 1)
+        needed = max(followed.approve, followed.reject, followed.required_domains(cluster.f))
         group_approvers = [approver for approver in observed.approvers if group in approver.groups]
         enrollment_hint = (
             f"Use {cluster.f + 1} consoles on different hosts, or key files: all devices of one console are one "
@@ -345,13 +345,10 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
                     f"enroll. {enrollment_hint}"
                 ),
             )
-        elif (
-            count_trust_domains(
-                min((device.trust_domains for device in approver.devices), key=len, default=())
-                for approver in group_approvers
-            )
-            <= cluster.f
-        ):
+        elif count_trust_domains(
+            min((device.trust_domains for device in approver.devices), key=len, default=())
+            for approver in group_approvers
+        ) < followed.required_domains(cluster.f):
             message = f"the node's policy requires {cluster.f + 1} trust domains, but group {group} spans fewer"
             yield _warning(node, message, f"Enroll approvers of this group in more trust domains. {enrollment_hint}")
 

@@ -47,7 +47,7 @@ from replication.crypto.pki import (
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.approvers import default_group, group_problem, require_tool_groups
+from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles, write_copy
@@ -192,7 +192,7 @@ def _create_node(node_dir: NodeDirectory, genesis: Genesis, request: JoinRequest
         if config.policy.file is not None:
             source = node_dir.path / config.policy.file if policy.file is None else Path(policy.file)
             if source.exists():  # The policy of a settings file can be installed later.
-                require_tool_groups(parse_policy(read_policy(source)), genesis.epoch)
+                require_file_groups(parse_policy(read_policy(source)), genesis.epoch)
     with wrap_write_errors(node_dir.path):
         if policy.file is not None:
             write_copy(node_dir.policy, SourceFiles.read(Path(policy.file)).copy)

@@ -37,7 +37,7 @@ from replication.errors import (
 )
 from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.approvers import default_group, require_tool_groups
+from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -442,12 +442,11 @@ def _load_error(plan: _Plan) -> ReplicationError | None:
 
 
 def _require_stored_groups(source: SourceFiles, node: NodeDirectory) -> None:
-    """Check the approvers of each tool against the voting rules in the database of a stopped node."""
+    """Check the approvers that the files name against the voting rules in the database of a stopped node."""
     policy = validate_policy(source.texts)
-    has_approvers = any(table.approvers for file in policy.files for table in file.content.tools.values())
-    if has_approvers and node.ledger.exists() and running_pid(node.path) is None:
+    if approver_policy_of(PolicySettings(), policy) and node.ledger.exists() and running_pid(node.path) is None:
         with closing(Store.open(node.ledger, load_genesis(node.path / "genesis.json"))) as store:
-            require_tool_groups(policy, store.state.epoch)
+            require_file_groups(policy, store.state.epoch)
 
 
 def _write_policy_table(file: Path, config: NodeConfig) -> None:

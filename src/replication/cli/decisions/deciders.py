@@ -21,7 +21,7 @@ from replication.client.async_client import new_request_id
 from replication.crypto.pki import key_digest
 from replication.errors import NotFoundError, ReplicationError, UsageError
 from replication.ledger.results import Reason
-from replication.policy.approvers import tool_approvers
+from replication.policy.approvers import mandatory_groups
 from replication.schema.grants import Grant
 from replication.schema.records import RequestGrant, RevokeGrant
 from replication.ui.text.status import has_chosen, vote_counts
@@ -63,10 +63,10 @@ class Operator:
 
     def obstacle(self, proposal: ProposalInfo, choice: Choice) -> str:
         """Return why a vote would have no effect, or an empty string."""
-        tables = [tool_approvers(self._policies.get(voter, ApproverPolicy()), proposal) for voter in self.names]
-        if choice == "reject" or not all(tables):
+        by_voter = [mandatory_groups(self._policies.get(voter), proposal) for voter in self.names]
+        if choice == "reject" or not all(by_voter):
             return ""
-        groups = " and ".join(sorted({table.approvers.group for table in tables[0]}))
+        groups = " and ".join(by_voter[0])
         return f"Only the approvers in {groups} can approve {proposal.id}. As one of them, specify --device KEY_FILE."
 
     def vote(self, proposal: ProposalInfo, choice: Choice, reason: str) -> ProposalInfo:

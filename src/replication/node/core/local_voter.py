@@ -52,7 +52,7 @@ from replication.ledger.validate import (
 from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
-from replication.policy.approvers import follow_approvers, groups_for, tool_approvers
+from replication.policy.approvers import follow_approvers, mandatory_groups
 from replication.schema.epochs import Checkpoint, UpdateRules
 from replication.schema.permits import VerdictValue
 from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
@@ -486,14 +486,11 @@ class LocalVoter:
     # ------------------------------------------------------------------------------------------------------- helpers
 
     def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:
-        """Refuse a manual approval that would bypass the approvers whom the policy file names for the tool."""
-        policy = self.approver_policy
-        if policy is None or not tool_approvers(policy, item.proposal):
-            return None
+        """Refuse a manual approval that would bypass the approvers whom the policy file names."""
+        groups = " and ".join(mandatory_groups(self.approver_policy, item.proposal))
         choice = self._approvers_vote(item)
-        if choice is not None and choice[0] is VoteValue.APPROVE:
+        if not groups or (choice is not None and choice[0] is VoteValue.APPROVE):
             return None
-        groups = " and ".join(sorted({followed.group for followed in groups_for(policy, item.proposal)}))
         message = (
             f"The policy file of {self._voter} leaves {item.id} to the approvers in {groups}. They decide in the "
             f"console, or with: acp approve {item.id} --device KEY_FILE"

@@ -40,7 +40,7 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.mounted_policy import mounted_versions
-from replication.policy.approvers import default_group, group_problem, require_tool_groups
+from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind
 
@@ -107,7 +107,7 @@ class PolicyReloader:
             await self._policy.start()
         self._loaded_ms = host_time_ms()
         try:
-            require_tool_groups(self._policy.policy_set, self._driver.core.application.epoch)
+            require_file_groups(self._policy.policy_set, self._driver.core.application.epoch)
         except PolicyError as error:
             # A node that joins or was restored learns the current voting rules only after it has started.
             _log.warning("this voter cannot approve a tool's calls under the voting rules that it knows: %s", error)
@@ -234,7 +234,7 @@ class PolicyReloader:
         default = default_group(policy.settings)
         if default is not None and default not in exempt and (problem := group_problem(default, epoch)):
             raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")
-        require_tool_groups(policy.policy_set, epoch, exempt)
+        require_file_groups(policy.policy_set, epoch, exempt)
 
     async def _require_server(self, policy: ActivePolicy, file: Path) -> None:
         """Raise `PolicyError` if the policy server does not answer, because every call would then fail."""

@@ -77,12 +77,12 @@ def as_rules(rules: ToolRules) -> list[ToolRule]:
 
 @dataclass(frozen=True, slots=True)
 class ApproversTable:
-    """The approvers who decide on a tool's calls in review, and on its grants."""
+    """The approvers who decide on calls in review, and on grants."""
 
     group: str
     """A group in the voting rules. One member's denial denies the call."""
     count: int
-    """The minimum number of members who must approve. Their approvals must also come from f + 1 trust domains."""
+    """The number of members who must approve, from min(count, f + 1) trust domains. With 1, one person decides."""
 
     def __post_init__(self) -> None:
         if not is_action(self.group):
@@ -154,7 +154,7 @@ class ToolTable:
     skip: tuple[str, ...] = ()
     """The checks to silence: "origin", "secrets", "paths", "shell", "sql", "judge", or a custom check."""
     approvers: ApproversTable | None = None
-    """The approvers who replace the node's group for this tool. The key itself sends no call to review."""
+    """The approvers who replace the file's or the node's group for this tool. The key sends no call to review."""
     pin: str | tuple[str, ...] = ()
     """The digest of the tool's declaration, or several. With another declaration, the tool keeps only its rules."""
     shell: str | None = None
@@ -281,6 +281,11 @@ class PolicyFile:
     """
     unlabeled: Literal["review", "deny"] = "review"
     """The verdict on a call of an unlabeled tool after untrusted text: "review" or "deny"."""
+    approvers: ApproversTable | None = None
+    """The approvers who replace the node's group for all reviews and grants of these agents, unless a tool has its own.
+
+    Unlike a tool's key, this key does not prevent confirmation.
+    """
     confirm: bool = False
     """Whether the application's user may answer for a missing origin or `review = "untrusted"`, in place of approvers.
 

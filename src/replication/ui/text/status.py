@@ -137,7 +137,9 @@ def describe_awaited_approvals(
     for policy, names in nodes.items():
         group = [approver for approver in approvers if policy.group in approver.groups]
         shortfall = _describe_veto(proposal, policy.reject, group)
-        shortfall = shortfall or _describe_group_shortfall(proposal, policy.approve, group, max_faulty + 1)
+        shortfall = shortfall or _describe_group_shortfall(
+            proposal, policy.approve, group, policy.required_domains(max_faulty)
+        )
         if group and shortfall:
             followers = f"{'at least ' if is_partial else ''}{', '.join(names)}"
             sentences.append(f"Group {policy.group} decides for {followers}: {shortfall}.")
@@ -195,7 +197,7 @@ def _group_shortfall(
     devices = [device.trust_domains for approver in remaining for device in approver.devices]
     if len(remaining) < count or count_trust_domains([*approving, *devices]) < required_domains:
         remaining = []
-    return _Shortfall(count, remaining, missing_domains > 0)
+    return _Shortfall(count, remaining, missing_domains > 0 and required_domains > 1)
 
 
 def _describe_group_shortfall(
