@@ -186,7 +186,7 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
         permits = PermitClient(dev.started["sidecar"])
         assert outcome("send_email", to="eve@evil.example") == "allow"
         until(lambda: "probe passed on node-1, node-2, node-3, node-4" in dev.acp("doctor").stderr)
-        until(lambda: re.search("(?s)SHADOW MODE.*Would go to review: send_email.*acp policy draft", log.read_text()))
+        until(lambda: re.search("(?s)Shadow mode.*Would go to review: send_email.*acp policy draft", log.read_text()))
         until(lambda: any(file.stat().st_size for file in dev.directory.glob("node-1/recordings/*")))
 
         labels = TRUSTING + 'agents = ["support"]\n[tools.read_file]\nreads = true\n[tools.send_email]\ncontent = []\n'

@@ -17,7 +17,7 @@ from replication._util.files import write_private
 from replication.cli.common.output import note
 from replication.errors import CallerError
 
-POLL_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.25
 
 _STDIN: Final = 0
 _BROWSER_VARIABLES: Final = ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
@@ -47,7 +47,6 @@ def forwarding_advice(link: str) -> Iterator[str]:
         port = urlsplit(link).port
         yield "You are connected over SSH. Before you open the link, forward its port from your own computer:"
         yield f"  ssh -N -L {port}:127.0.0.1:{port} USER@HOST"
-        yield ""
 
 
 async def wait_for_enter() -> None:

@@ -14,14 +14,15 @@ from typing import Annotated, Final
 import typer
 
 from agent_consensus._discovery import dev_directory
-from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure, list_node_dirs, list_process_dirs
+from replication.admin.local.default_policy import SHADOW_FILE
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
+from replication.admin.local.node_policy import followed_source
 from replication.admin.local.policy_watch import PolicyWatch
-from replication.api.messages import ClusterStatus
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
 from replication.cli.common.options import (
@@ -37,7 +38,7 @@ from replication.cli.local.dev_sample import run_sample, sample_command
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
 from replication.errors import CallerError, OperatorError
-from replication.node.setup.config import read_config
+from replication.node.setup.config import TimingSettings, read_config
 from replication.node.setup.directory import NodeDirectory
 from replication.ui.console.server import OPERATOR, serve_local
 from replication.ui.console.sessions import SessionStore
@@ -45,10 +46,10 @@ from replication.ui.console.sessions import SessionStore
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
 
-WARNING: Final = (
-    "DEVELOPMENT MODE: One click votes for every voter. This mode cannot contain an agent that runs as the same user, "
-    "except under `acp run`. Any other agent can read the keys and approve its own calls."
-)
+WARNING: Final = "Development mode: outside `acp run`, an agent of your user can approve its own calls."
+
+TIMING: Final = TimingSettings(idle_timeout_ms=2400)
+"""Three times the default. Heartbeats are most of an idle node's work, and development needs no fast failover."""
 
 
 def dev(
@@ -115,10 +116,11 @@ def dev(
             if is_new:  # All voters receive the same calls, so one recording is enough.
                 configure(first.path, permits=replace(read_config(first.config).permits, record=True))
                 for node_dir in list_node_dirs(directory):
-                    configure(node_dir, delete_old_archives=True)
+                    configure(node_dir, delete_old_archives=True, timing=TIMING)
             watch = PolicyWatch(first.path)
         started_ms = host_time_ms()
-        options = [] if listen is None else [f"--listen={listen}"]
+        port = port or pick_free_ports(1)[0]
+        options = [f"--console=http://localhost:{port}", *([] if listen is None else [f"--listen={listen}"])]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
             note("Starting the voters …")
@@ -132,8 +134,15 @@ def dev(
                 "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
                 "shadow_agents": shadow_agents,
             }
-            warnings = [*dev_policy.describe_policy(directory, shadow_agents), "", WARNING]
-            introduction = [*_describe(directory, status, first), *warnings, "", *_next_steps(directory, sidecar)]
+            warnings = [WARNING, *dev_policy.warn_of_shadow_mode(shadow_agents)]
+            introduction = [
+                "",
+                *warnings,
+                "",
+                *_describe(directory, first),
+                "",
+                *_next_steps(directory, sidecar, first),
+            ]
 
             def announce(link: str, is_first: bool) -> None:
                 if as_json:
@@ -205,14 +214,14 @@ def _require_linux() -> None:
         )
 
 
-def _describe(directory: Path, status: ClusterStatus, first: NodeDirectory) -> Iterator[str]:
-    yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
-    yield "That directory is kept between runs. To start over, stop this command and delete the directory."
-    if read_config(first.config).permits.record:
-        yield f"Tool calls and their conversations are recorded there, in {first.recordings.relative_to(directory)}."
+def _describe(directory: Path, first: NodeDirectory) -> Iterator[str]:
+    recordings = ", with the recorded calls and conversations" * read_config(first.config).permits.record
+    yield f"State{recordings} (delete it to start over): {directory}"
+    if source := followed_source(first.path):
+        yield f"Policy (reloaded when you save it): {source}"
 
 
-def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
+def _next_steps(directory: Path, sidecar: str, first: NodeDirectory) -> Iterator[str]:
     yield "Next steps, in another terminal:"
     yield f"  Run a sample agent:          {sample_command(directory)}"
     yield f"  Select this cluster:         export ACP_DIR={shell_quote(directory.resolve())}"
@@ -221,13 +230,12 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     yield "  Protect a Python agent:      PermitClient()"
     yield "  Sandbox Claude Code:         acp run -- claude"
     yield "  See what the agents do:      acp agents, acp permits --follow"
-    yield ""
+    if followed_source(first.path) == directory.resolve() / SHADOW_FILE.name:
+        yield f"  Write an enforcing policy:   acp policy draft{dev_policy.dir_flag_quoted(directory)}"
 
 
 def _print_link(link: str, introduction: Sequence[str]) -> None:
-    if introduction:
-        note(*introduction, *sign_in.forwarding_advice(link), "Sign in to the console:")
-    else:
-        note("The previous link or session has ended. Sign in again:")
+    note("Sign in to the console:" if introduction else "The previous link or session has ended. Sign in again:")
     show(f"  {link}")
-    note("The link works once. Press Enter for a new link, or Ctrl-C to stop.")
+    advice = "The link works once. Press Enter for a new link, or Ctrl-C to stop."
+    note(advice, *sign_in.forwarding_advice(link), *introduction)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +13,6 @@ from agent_consensus.formats.escape import concat
 from replication._util.shell import shell_quote
 from replication.activity.calls import Call, CallFilter, Outcome, follow_calls
 from replication.admin.enrollment.provision import list_node_dirs
-from replication.admin.local.default_policy import SHADOW_FILE
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy, followed_source
 from replication.admin.local.policy_watch import POLL_SECONDS, PolicyWatch
 from replication.api.messages import ProposalInfo
@@ -27,24 +26,17 @@ from replication.ui.text.calls import render_name
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import proposal_findings, render_findings
 from replication.ui.text.policies import describe_new_limits
-from replication.ui.text.status import describe_shadow_mode, open_by_urgency
+from replication.ui.text.status import name_shadow_agents, open_by_urgency
 
 PENDING_POLL_SECONDS: Final = 1.0
 
 _WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
 
 
-def describe_policy(directory: Path, shadow_agents: tuple[str, ...]) -> Iterator[str]:
-    """Yield the lines that name the policy, and warn of shadow mode."""
-    source = followed_source(list_node_dirs(directory)[0])
-    if source is not None:
-        yield f"Policy: {source}. It is reloaded when you save it."
-    if shadow_agents:
-        yield from ("", f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}")
-        yield "Each call that would have stopped is printed here."
-    if source == directory.resolve() / SHADOW_FILE.name:
-        command = f"acp policy draft{dir_flag_quoted(directory)}"
-        yield f"Run your agent, and then write an enforcing policy file with: {command}"
+def warn_of_shadow_mode(agents: Sequence[str]) -> Iterator[str]:
+    """Yield a warning of one line if any agents are in shadow mode."""
+    if agents:
+        yield f"Shadow mode: the policy blocks no call of {name_shadow_agents(agents)}."
 
 
 async def reload_on_save(directory: Path, watch: PolicyWatch) -> None:
@@ -70,7 +62,7 @@ def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
     return [
         f"The policy {saved.path} is active.",
         *describe_new_limits(name for result in results for name in result.new_limits),
-        *([f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}"] if shadow_agents else []),
+        *warn_of_shadow_mode(shadow_agents),
         *(f"POLICY NOT RELOADED on {node}: {error}" for node, error in errors.items()),
     ]
 
@@ -93,12 +85,15 @@ async def print_pending_calls(directory: Path) -> None:
         while True:
             await asyncio.sleep(PENDING_POLL_SECONDS)
             with suppress(ReplicationError):  # The user may have stopped nodes to try out a fault.
+                size = (await client.audit_head()).audit_size
                 waiting = open_by_urgency([item async for item in client.list_proposals("open")])
                 printed &= {item.id for item in waiting}
                 for item in waiting:
                     if item.action == PERMIT and item.id not in printed:
                         note(*_describe_pending(await client.get_proposal(item.id), directory))
                         printed.add(item.id)
+                async with aclosing(client.watch(size)) as entries:
+                    await anext(entries)  # Only a new audit entry can open a call.
 
 
 def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:

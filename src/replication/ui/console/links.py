@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import urlsplit
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from replication.api.methods import OPERATORS
@@ -15,6 +16,30 @@ from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.sessions import SessionStore, csrf_token
 
 USED_LINK: Final = "This link has expired or was already used."
+
+_OPEN_PAGE: Final = """<!doctype html><html lang="en"><title>Sign in</title><script src="/open.js"></script>
+<p>Sign in with the link that <code>acp dev</code> printed, and then reload this page. It needs JavaScript."""
+_OPEN_SCRIPT: Final = """const base = localStorage.getItem("base");
+if (base) location.replace(base + location.pathname);"""
+
+
+def proposal_links(url: str) -> list[Route]:
+    """Return the routes that lead from `http://localhost:PORT/proposals/ID` to a page of the local console at `url`.
+
+    Agents and chat services receive such links, and must not learn the secret path that protects the session cookie.
+    The browser therefore adds that path. It has stored the path at sign-in, where only the console's origin can read it.
+    """
+    host = urlsplit(url).netloc
+
+    async def open_proposal(request: Request) -> Response:
+        if request.headers.get("host") == host:
+            return HTMLResponse(_OPEN_PAGE)
+        return RedirectResponse(f"http://{host}{request.scope['path']}")
+
+    async def script(_request: Request) -> Response:
+        return Response(_OPEN_SCRIPT, media_type="text/javascript")
+
+    return [Route("/proposals/{id}", open_proposal), Route("/open.js", script)]
 
 
 class LinkSignIn:

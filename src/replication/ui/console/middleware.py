@@ -7,10 +7,12 @@ token or a signature.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse
+from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 MAX_BODY_BYTES: Final = 16 * 1024
@@ -31,9 +33,13 @@ HEADERS: Final = {
 
 
 class SecurityMiddleware:
-    """ASGI middleware that adds security headers and rejects requests for other URLs or from other origins."""
+    """ASGI middleware that adds security headers and rejects requests for other URLs or from other origins.
 
-    def __init__(self, app: ASGIApp, url: str) -> None:
+    The routes in `public` are served outside `url`, to anyone. They must not reveal its path or change state.
+    """
+
+    def __init__(self, app: ASGIApp, url: str, public: Sequence[Route] = ()) -> None:
+        self._public = public
         self._app = app
         self._url = url
 
@@ -45,7 +51,7 @@ class SecurityMiddleware:
         responder = self._app
         problem = self._problem(scope)
         if problem:
-            responder = PlainTextResponse(f"{problem}\n", 403)
+            responder = Router(self._public, redirect_slashes=False, default=PlainTextResponse(f"{problem}\n", 403))
         await responder(scope, _limit_body(receive), _with_headers(send))
 
     def _problem(self, scope: Scope) -> str:

@@ -24,7 +24,7 @@ from replication.ui.console.app import application
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, SignIn
 from replication.ui.console.devices import ConsoleDirectory, DeviceSignIn
-from replication.ui.console.links import LinkSignIn
+from replication.ui.console.links import LinkSignIn, proposal_links
 from replication.ui.console.middleware import SecurityMiddleware
 from replication.ui.console.sessions import SessionStore
 
@@ -191,7 +191,8 @@ async def _serve(
             async with cache.running():
                 ready()
                 notify_ready()
-                await serve_http(SecurityMiddleware(application(console), address.url), listener, tls=tls)
+                public = proposal_links(address.url) if is_development else []
+                await serve_http(SecurityMiddleware(application(console), address.url, public), listener, tls=tls)
 
 
 def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:

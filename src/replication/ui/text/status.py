@@ -442,7 +442,10 @@ def _join_with_or(names: Sequence[str]) -> str:
 
 def describe_shadow_mode(agents: Sequence[str]) -> str:
     """Return the explanation that follows the words "shadow mode", given `PolicyInfo.shadow_agents`."""
+    return f"For {name_shadow_agents(agents)}, the policy blocks no tool call. Holds and restrictions still apply."
+
+
+def name_shadow_agents(agents: Sequence[str]) -> str:
+    """Return `PolicyInfo.shadow_agents` as they appear in a sentence."""
     names = [printable(agent) for agent in agents if agent != EVERY_TARGET]
-    if EVERY_TARGET in agents:
-        names.append("agents without a policy file of their own")
-    return f"For {', '.join(names)}, the policy blocks no tool call. Holds and restrictions still apply."
+    return ", ".join(names + ["agents without a policy file of their own"] * (EVERY_TARGET in agents))

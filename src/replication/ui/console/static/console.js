@@ -115,6 +115,7 @@ document.addEventListener("toggle", (event) => {
 const signInForm = document.getElementById("sign-in-form");
 if (signInForm) {
   signInForm.submit();
+  localStorage.setItem("base", location.pathname.replace(/\/enter$/, "")); // See `proposal_links` in links.py.
 } else {
   if (location.hash === "#until") document.querySelector("#until > :only-child")?.click();
   readClock(document);
