@@ -165,7 +165,8 @@ async def _exchange(
         is_timeout = isinstance(error, TimeoutError | httpx2.TimeoutException)
         problem = "no response in time" if is_timeout else shorten(str(cause) or type(cause).__name__)
         raise errors.IssuerUnavailableError(
-            f"Cannot reach the issuer at {address}: {problem}. Check that acp service issue is running there."
+            f"Cannot reach the issuer at {address}: {problem}. Check that acp service issue is running there, and "
+            "that this host can connect directly, because acp join ignores HTTPS_PROXY."
         ) from error
     return response.status_code, content
 

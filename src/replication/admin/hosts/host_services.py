@@ -109,6 +109,12 @@ def select_service(role: Role, name: str, viewer: str | None) -> Service:
     return Service("acp-executor", f"acp-executor@{name}.service", directory, "service execute", options_file)
 
 
+def own_node() -> Service | None:
+    """Return this host's node, or None unless `acp join` has set up exactly one."""
+    names = [file.parent.name for file in CONFIG_DIR.glob(f"*/{SETTINGS_FILE}")]
+    return select_service(Role.NODE, names[0], None) if len(names) == 1 else None
+
+
 def require_installed(option: str) -> None:
     """Raise `CallerError` unless this process is root on an installed host. `option` selects a directory instead."""
     if not TMPFILES.exists():

@@ -1,4 +1,4 @@
-"""`acp join` and `acp admin issuer` as root on a host that `deploy/systemd/install.sh` has prepared.
+"""The commands that root runs on a host that `deploy/systemd/install.sh` has prepared.
 
 Root reads the operator's input, writes /etc/acp and runs systemctl. A child process with the service's user does
 everything that involves the network or the service's directory, and returns its result as JSON. Another child
@@ -41,6 +41,7 @@ from replication.admin.hosts.host_services import (
 from replication.cli.common.main import ExitCode, application, exit_code, format_error
 from replication.cli.common.output import CommandResult, note, plain_string
 from replication.cli.common.signals import handling
+from replication.crypto.renewal_messages import ISSUER_FILE
 from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
 from replication.issuer import administration
@@ -56,6 +57,9 @@ SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
 
 AGENTS_GENESIS: Final = CONFIG_DIR / "genesis.json"
 """The agents' trust anchor, which they can read and the sidecar cannot change."""
+
+OWN_TOKEN_MS: Final = 10 * 60 * 1000
+"""The lifetime of a token that `acp join` creates for itself."""
 
 MAX_RESULT_BYTES: Final = 64 * 1024 * 1024
 
@@ -108,6 +112,27 @@ def join(
             stale = token.text
 
 
+def create_token(options: JoinOptions, name: str, agents: Sequence[str], viewer: str | None) -> str:
+    """Return a token from this host's issuer, which root could also get from `acp admin issuer token`."""
+    host_services.require_installed("a token and --dir")
+    role = options.role or (Role.VIEWER if viewer else Role.ENFORCER if agents else Role.NODE)
+    if role is Role.NODE and options.address is None:
+        raise CallerError("--name needs --address for a voter, --agent for a sidecar, --service or --role. Add one.")
+    service = host_services.select_service(role, name, viewer)
+    has_joined = run_as(service.user, (service.directory / ISSUER_FILE).exists, bool)
+
+    def create() -> str:
+        directory = IssuerDirectory(ISSUER.directory)
+        if not directory.settings_file.exists():
+            raise CallerError("--name works only on the issuer's host. Omit it, and paste a token from that host.")
+        token = administration.draft_token(directory, role, name, agents, OWN_TOKEN_MS)
+        if options.rejoins or not has_joined:  # A repeated join only compares the token with its directory.
+            administration.register_token(directory, token, may_replace=has_joined)
+        return token.text
+
+    return run_as(ISSUER.user, create, str)
+
+
 def _waits_for_file(options: JoinOptions) -> bool:
     return options.waits and options.token_file is not None
 
@@ -152,7 +177,7 @@ def _join_with(
             has_changed = stack.enter_context(host_services.installing_settings(directory, files, service.user))
             options = replace(options, node=NodeOptions(settings_file=directory / SETTINGS_FILE))
             hint = f" Its settings are in {directory / SETTINGS_FILE}."
-        outcome = _run_as(service.user, lambda: _try_join(options, run, waits=waits), _Outcome)
+        outcome = run_as(service.user, lambda: _try_join(options, run, waits=waits), _Outcome)
         if waits and outcome.refusal:
             raise _StaleTokenError(outcome.refusal)
     if service == SIDECAR:
@@ -271,9 +296,9 @@ def create_issuer(
         administration.check_directories(directory, host_services.CA_DIR)
         return _Outcome({"exists": directory.settings_file.exists()}, [])
 
-    is_needed = is_ca_dir(ca_dir) or not _run_as(ISSUER.user, inspect, _Outcome).document["exists"]
+    is_needed = is_ca_dir(ca_dir) or not run_as(ISSUER.user, inspect, _Outcome).document["exists"]
     delegation = delegate(ca_dir, plan.cluster) if is_needed else None
-    outcome = _run_as(ISSUER.user, lambda: _Outcome.of(run(directory, delegation)), _Outcome)
+    outcome = run_as(ISSUER.user, lambda: _Outcome.of(run(directory, delegation)), _Outcome)
     hint = ""
     if delegation is not None:
         hint = f" It does not need the root CA's key: move {shell_quote(ca_dir)} to offline storage."
@@ -286,7 +311,7 @@ def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIAT
     """Create an intermediate CA in a child process of root, whose memory takes the root key with it when it ends."""
     if ca_dir.resolve().is_relative_to(ISSUER.directory.parent):
         raise CallerError(f"The issuer could read the root key in {ca_dir}. Choose another --ca-dir.")
-    return _run_as(None, lambda: administration.delegate(ca_dir, cluster, days), Delegation)
+    return run_as(None, lambda: administration.delegate(ca_dir, cluster, days), Delegation)
 
 
 def open_issuer() -> IssuerDirectory:
@@ -308,7 +333,7 @@ def _start(service: Service, outcome: _Outcome, *output: str, restart: bool, hin
     return CommandResult(document, *output, messages=[*outcome.messages, f"Started {service.unit}.{hint}"])
 
 
-def _run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> _T:
+def run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> _T:
     """Run a function in a child process as a system user, or as root for None.
 
     If the function fails, the child reports the error, and `acp` exits.

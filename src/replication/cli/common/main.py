@@ -283,7 +283,7 @@ COMMANDS: Final[Commands] = {
             "Generate an approver's device key and its enrollment request.",
         ),
         "admin approvers invite": (
-            ".decisions.console:invite",
+            ".operations.admin_invite:invite",
             "Show a QR code that sets up a phone as an approver's device.",
         ),
         "admin approvers enroll": (

@@ -1,33 +1,24 @@
-"""The `acp console` and `acp admin approvers invite` commands."""
+"""The `acp console` command."""
 
 from __future__ import annotations
 
-import io
 import re
-import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
-import segno
 import typer
-from rich.text import Text
 
-from replication._util.shell import shell_quote
-from replication.cli.common.options import ConnectionOptions, DirectoryOption, JsonOption, suggest_directory
+from replication.cli.common.options import ConnectionOptions, JsonOption
 from replication.cli.common.output import CommandResult, note, print_results
 from replication.cli.common.signals import run_service
 from replication.client import ClientConfig
 from replication.errors import CallerError
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared
-from replication.ui.text.describe import fingerprint
 
 DIRECTORY: Final = "console"
 """The subdirectory of --dir in which a shared console stores its state."""
-
-POLL_SECONDS: Final = 0.2
 
 
 def console(
@@ -69,7 +60,8 @@ def console(
     vote for the voter that --node or --node-dir selects.
 
     With --origin, the console is a shared site where approvers sign votes with their own devices (see `acp admin
-    approvers invite`). Run a shared console with a viewer certificate, on a host that has no voter keys.
+    approvers invite`). Run a shared console with a viewer certificate, as a user that cannot read voter keys.
+    With four or more voters, give it a host that runs no voter.
 
     Examples:
         acp console --node-dir /var/lib/acp/node
@@ -124,8 +116,8 @@ def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, Co
     ):
         raise CallerError(
             "A shared console must run with a viewer certificate only. An attacker on its host could "
-            "sign with approvers' device keys, so that host must not also hold voter credentials. Run it on "
-            "a separate host with --dir DIR, and omit --node-dir, --node, --cert and --role."
+            "sign with approvers' device keys, so it must not also hold voter credentials. Run it as "
+            "a separate user with --dir DIR, and omit --node-dir, --node, --cert and --role."
         )
     if any(options.directory.glob("*/keys/signing.pem")):
         note("warning: This host has voter keys. In production, run a shared console on a separate host.")
@@ -138,51 +130,3 @@ def _normalize_origin(value: str) -> str:
     if not re.fullmatch(r"https://[a-z0-9.:\[\]-]{1,120}", origin):
         raise CallerError(f"--origin must be https://HOST[:PORT] without a path, not {value!r:.80}.")
     return origin
-
-
-def invite(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the approver, without the @ prefix.")],
-    directory: DirectoryOption = None,
-) -> Iterator[CommandResult]:
-    """Show a QR code that sets up a phone as an approver's device.
-
-    The phone generates its own key. The command then waits for the phone's enrollment request. Run it on the host of
-    the shared console, with the same --dir as the console.
-
-    Examples:
-        acp admin approvers invite alice --dir viewer
-    """
-    if directory is None:  # The directory selects the origin to which the approver's phone connects.
-        raise CallerError(f"No directory was specified. Use the --dir of the shared console.{suggest_directory()}")
-    console_dir = ConsoleDirectory(directory / DIRECTORY)
-    if not console_dir.origin:
-        raise CallerError(
-            f"No shared console has run with {directory}. Start it first: acp console --origin URL --listen ADDRESS"
-        )
-    secret = console_dir.invitations.invite(name)
-    file = console_dir.device_request_file(name)
-    file.unlink(missing_ok=True)
-    link = f"{console_dir.origin}/enter?link={secret}"
-    code = io.StringIO()
-    segno.make_qr(link).terminal(code, compact=True)
-    # The block characters are the light modules of the QR code, so the colors must not depend on the terminal theme.
-    qr_code = Text(code.getvalue(), style="bright_white on black", no_wrap=True, overflow="ignore")
-    yield CommandResult(
-        {"link": link},
-        qr_code,
-        link,
-        messages=f"Ask {name} to scan this QR code within 15 minutes. The code works once.",
-    )
-    while console_dir.invitations.link_holder(secret):
-        time.sleep(POLL_SECONDS)
-    if (signed_device := console_dir.device_request(name)) is None:
-        raise CallerError("The invitation expired or was replaced by a newer invitation. Run the command again.")
-    messages = (
-        (
-            f"Device {signed_device.record.label} has the fingerprint {fingerprint(signed_device.key)}. Check "
-            f"that {name} sees the same fingerprint."
-        ),
-        f"For a first device, an operator runs:  acp admin approvers enroll {shell_quote(file)}",
-        f"For an additional device, {name} opens:  {console_dir.origin}/devices",
-    )
-    yield CommandResult({"request": file, "fingerprint": fingerprint(signed_device.key)}, messages=messages)

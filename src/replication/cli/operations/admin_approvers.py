@@ -1,6 +1,6 @@
 """The `acp admin approvers` commands, which manage approvers and their devices.
 
-`acp admin approvers invite` is in the `console` module.
+`acp admin approvers invite` is in the `admin_invite` module.
 """
 
 from __future__ import annotations

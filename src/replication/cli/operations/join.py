@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -14,7 +15,7 @@ from replication.admin.enrollment.pins import parse_pins
 from replication.admin.enrollment.provision import parse_policy
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
-from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, reject_options
+from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
 from replication.crypto.roles import SIGNING_ROLES, Role
@@ -32,6 +33,11 @@ def join(
         typer.Argument(metavar="TOKEN", help="Join token from 'acp admin issuer'.", show_default=False),
     ] = None,
     token_file: Annotated[Path | None, "File that contains the join token."] = None,
+    name: Annotated[str | None, "Name under which root joins on the issuer's own host, without a token."] = None,
+    agent: Annotated[
+        list[str] | None,
+        typer.Option(help="Agent that the sidecar serves, with --name. Can be repeated.", callback=parse_agent_name),
+    ] = None,
     service_account_token: Annotated[
         Path | None, "File with the pod's projected service account token, which each renewal reads again.", "FILE"
     ] = None,
@@ -101,13 +107,17 @@ def join(
     A node needs --address, and either --settings or --policy.
 
     Without --dir, run the command as root on a host with the systemd units. It then prompts for the token, joins as the
-    service's user, keeps a node's settings in /etc/acp/NAME, and starts the service.
+    service's user, keeps a node's settings in /etc/acp/NAME, and starts the service. On the issuer's host, --name
+    takes the place of the token.
+
+    The command connects to the issuer directly, and ignores HTTPS_PROXY.
 
     The command is safe to repeat. On a directory that has already joined, it only applies the options. A directory from
     `acp init` keeps its keys, and starts to renew its certificate through the issuer.
 
     Examples:
         acp join --address node-1.example.com:7001 --policy policy.toml
+        acp join --name agents-1 --agent agent-7
         acp join --service publish --options '--metrics 127.0.0.1:9102'
         acp join acp1.mbJp... --dir node-1 --address 10.0.0.11:7001 --policy policy.toml
         acp join --token-file crew.token --dir crew --role enforcer
@@ -135,6 +145,12 @@ def join(
         waits=wait,
         rejoins=rejoin,
     )
+    if name is not None:
+        if token or token_file or directory:
+            raise CallerError("--name cannot be used with a token or --dir. Omit --name, because a token has a name.")
+        options = replace(options, token=installed_host.create_token(options, name, agent or (), service))
+        return installed_host.join(options, service, unit_options, _join_with_own_token)
+    reject_options("the token names the agents", agent=agent or None)
     if directory is None:
         return installed_host.join(
             options, service, unit_options, lambda final: join_result(final, run_join(final), "")
@@ -142,6 +158,11 @@ def join(
     reject_options("no service is started with --dir", service=service, options=unit_options)
     result = run_join(options)
     return join_result(options, result, start_hint(directory, result.identity.role) if result.is_new else "")
+
+
+def _join_with_own_token(options: JoinOptions) -> CommandResult:
+    """Join without the warning about an unused token, because the operator has supplied none."""
+    return join_result(options, replace(run_join(options), has_unused_token=False), "")
 
 
 def run_join(options: JoinOptions) -> JoinResult:

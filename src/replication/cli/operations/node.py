@@ -253,6 +253,7 @@ def restore(
                 f"{shell_quote(node_dir)}"
             ),
             "The node signs nothing until a commit quorum of the other voters has readmitted it.",
+            "If too few other voters exist, as in a cluster of one, pass the backup to 'acp admin recover' instead.",
         ),
     )
 

@@ -1,7 +1,7 @@
 """Sign-in on a shared site, where each approver signs votes with a non-exportable browser key.
 
 Such a console has no key that can vote. However, it serves the script that uses the approvers' keys, so every user must
-trust its host. For that reason it does not run on a voter's node, and it shows only proposals on which f + 1 voters
+trust its host. For that reason it is not part of a voter's node, and it shows only proposals on which f + 1 voters
 agree (see `cache`).
 """
 
