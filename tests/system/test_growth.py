@@ -103,6 +103,13 @@ class Team:
             total += 1
         return total
 
+    def request_reviews_until(self, stop: threading.Event) -> None:
+        """Make calls that must all reach the approver, and withdraw them."""
+        while not stop.wait(0.02):
+            with pytest.raises(PermitPendingError) as pending:
+                self.permits.permit(AGENT, "order", {"total": 600}, wait=False)
+            self.permits.withdraw(pending.value.call)
+
     def used(self, voter: str) -> int:
         return int(self.cluster.json("policy", "limits", "--node-dir", self.cluster.root / voter)["limits"][0]["used"])
 
@@ -123,16 +130,17 @@ def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(tea
     stop = threading.Event()
     with ThreadPoolExecutor() as pool:
         loads = [pool.submit(team.order_until, stop) for _ in range(2)]
+        reviews = pool.submit(team.request_reviews_until, stop)
         try:
             for name, votes in (("node-2", 1), ("node-3", 2), ("node-4", 2)):
                 proposal = cluster.join("node", name)["proposal_id"]
                 cluster.start_node(name)
                 cluster.approve(proposal, *("node-1", "node-2")[:votes])
                 cluster.wait_until_ready(name)
-            team.order_with_review()
         finally:
             stop.set()
-    total = 2 * 900 + sum(load.result() for load in loads)
+    reviews.result()
+    total = 900 + sum(load.result() for load in loads)
     wait_for(lambda: team.used("node-4") == total, "the limit's total")
     report = cluster.json("audit", "verify", "--dir", cluster.root / "console")
     assert [node["result"] for node in report["nodes"]] == ["valid"] * 4

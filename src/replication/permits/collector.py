@@ -66,6 +66,7 @@ class VerdictCollector:
         "_unopposed_count",
         "_verdicts",
         "charged",
+        "is_epoch_changing",
         "missing",
         "newest_hold_height",
         "objections",
@@ -88,6 +89,8 @@ class VerdictCollector:
         self.newest_hold_height = newest_hold_height
         self.charged: Permit | None = None
         """The permit with the proof of its charge, once the ledger has charged the call to its limits."""
+        self.is_epoch_changing = False
+        """Whether the enforcer and a voter may be in different epochs. This is only a reason to ask again."""
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
         self.objections: dict[str, PermitVerdict] = {}
@@ -116,6 +119,7 @@ class VerdictCollector:
         if voter not in self.missing:
             return
         self.missing.remove(voter)
+        self.is_epoch_changing |= verdict.epoch != self.voters.number
         if value in OBJECTIONS and verdict.is_about(self.request):
             self.objections[voter] = verdict
         if not verdict.is_about(self.request):
@@ -154,6 +158,11 @@ class VerdictCollector:
     def is_unopposed(self) -> bool:
         """Whether a commit quorum has no objection. The voters may still differ in their limits or their epochs."""
         return self._unopposed_count >= self._quorum
+
+    @property
+    def is_invalid(self) -> bool:
+        """Whether the voters that found the call invalid rule out a quorum."""
+        return len(self._invalid) > self.voters.n - self._quorum
 
     @property
     def is_limited(self) -> bool:
@@ -233,7 +242,7 @@ class VerdictCollector:
         # The model reads the message, and an unreachable node is not why a call is denied or invalid.
         if outcome is _DENY:
             raise self._error(self._kind_of_denial(), self._denials)
-        if len(self._invalid) > self.voters.n - self._quorum:
+        if self.is_invalid:
             raise self._error(InvalidToolCallError, self._invalid)
         failures = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
         if len(self._verdicts) >= self._quorum:

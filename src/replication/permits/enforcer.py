@@ -104,11 +104,15 @@ from replication.schema.permits import (
 )
 from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON, Claim, TallyCause
 from replication.schema.voting_rules import ClusterRules
+from replication.verify.tally import commit_quorum_size
 
 T = TypeVar("T")
 
 MAX_EVALUATIONS: Final = 3
 """The number of times that the voters give verdicts on a request that the ledger does not charge."""
+
+EPOCH_PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
+"""The seconds between the further attempts of a call that fails while the gate and the voters learn a new epoch."""
 
 POLL_SECONDS: Final = 1.0
 """The longest interval between two checks of a pending call's agent."""
@@ -361,15 +365,21 @@ class PermitEnforcer:
             PermitError: The call is invalid, the gate blocks the agent, or the ledger neither charges nor denies it.
         """
         evaluation = self._new_evaluation(call, previous, confirmed_by)
-        for _ in range(MAX_EVALUATIONS):
+        retries = [0.0] * (MAX_EVALUATIONS - 1)
+        epoch_retries = list(EPOCH_PAUSES)
+        while True:
             collector = evaluation.collector
             await self.transport.collect(collector)
             review = Review(Decision.NO_QUORUM)
             if collector.is_limited:
                 review = await self._charging.submit(collector.permit(), self.gate.voters)
                 collector.charged = review.permit
-            if not collector.is_unopposed or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW):
+            may_pass = collector.is_unopposed or (collector.is_epoch_changing and not collector.is_invalid)
+            if not may_pass or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY):
                 return evaluation
+            if not (pauses := epoch_retries if collector.is_epoch_changing else retries):
+                break
+            await asyncio.sleep(pauses.pop(0))
             # New verdicts deny a call that has lost a race for a limit. A new request could be charged a second time.
             is_fresh = host_time_ms() < collector.request.requested_ms + collector.voters.rules.max_clock_skew_ms
             if not (is_fresh and review.has_ended):
@@ -378,7 +388,7 @@ class PermitEnforcer:
             evaluation = evaluation._replace(collector=collector.restarted(self.gate.voters()))
         if collector.is_limited:
             raise _undecided_error(call, review)
-        return evaluation._replace(collector=collector)
+        return evaluation
 
     def finish(self, evaluation: Evaluation) -> Permit | None:
         """Return the permit once the verdicts are collected, or None if `admit` must continue with the call.
@@ -613,7 +623,7 @@ class PermitEnforcer:
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it.
 
-        If an ended grant or a full limit has canceled the review, nothing is raised, and the call gets new verdicts.
+        If an ended grant, a full limit or a new voter is the cause, nothing is raised, and the call gets new verdicts.
         """
         if review.cause in (TallyCause.GRANT_ENDED, TallyCause.LIMIT):
             await self.in_store(self._store.finish, stored)
@@ -627,9 +637,21 @@ class PermitEnforcer:
             self._require_running(call)
             if is_overdue:
                 raise _error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
+            if await self._is_outgrown(stored):
+                return
             causes = "; ".join(sorted(set(review.reasons.values()))) or "no reason given"
             detail = f"{stored.proposal_id or 'the call'} ended without a decision ({causes}). A repeat is a new call"
             raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+
+    async def _is_outgrown(self, stored: StoredCall) -> bool:
+        """Return whether a call got no proposal because a new voter has raised the quorum above its verdicts."""
+        if stored.proposal_id or stored.permit is None:
+            return False
+        verdicts = len(stored.permit.verdicts)
+        for pause in EPOCH_PAUSES:  # The gate learns of that voter later than the ledger.
+            if self.gate.voters().quorum <= verdicts < commit_quorum_size(self.gate.voters().n + 1):
+                await asyncio.sleep(pause)
+        return verdicts < self.gate.voters().quorum
 
     def _is_overdue(self, stored: StoredCall) -> bool:
         """Return whether a call's review deadline has passed, allowing for clock skew."""

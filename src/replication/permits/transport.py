@@ -50,6 +50,9 @@ delay every later request.
 GATHER_SECONDS: Final = 0.001
 """The pause between concurrent requests that ends a batch. A batch shares one message and one signature per voter."""
 
+NEW_VOTER_SECONDS: Final = 5.0
+"""The time for which a new voter may still lack the block that admitted it, and therefore refuse to sign."""
+
 NOTICES_PER_TRANSCRIPT: Final = 2
 """The number of notices that a voter may send per transcript: one to enable uploads, and one to ask for a resend."""
 
@@ -218,6 +221,7 @@ class PermitTransport:
     def __init__(self, transport: Transport, cluster: str) -> None:
         self._transport = transport
         self._voters: tuple[Voter, ...] = ()
+        self._has_new_voter_until = 0.0
         self._streams: dict[Voter, _VoterStream] = {}
         self._credentials: Credentials | None = None
         self._draining: set[asyncio.Task[None]] = set()
@@ -250,6 +254,7 @@ class PermitTransport:
             return
         if voters.voters is not self._voters:
             self._set_voters(voters.voters)
+        collector.is_epoch_changing = time.monotonic() < self._has_new_voter_until
         if self._sweeping is None:
             self._sweeping = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
         for voter, stream in self._streams.items():
@@ -300,6 +305,7 @@ class PermitTransport:
             self._streams.pop(removed).task.cancel()
             self._calls.fail([removed.id], "the stream to the voter was closed")
         for added in [voter for voter in voters if voter not in self._streams]:
+            self._has_new_voter_until = time.monotonic() + NEW_VOTER_SECONDS if self._voters else 0.0
             endpoint = Endpoint(added.address, added.id)
             on_verdicts = partial(self._calls.receive, added)
             on_failure = partial(self._calls.fail, [added.id])

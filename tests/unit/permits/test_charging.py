@@ -31,7 +31,7 @@ from replication.permits import approvals, charging
 from replication.permits.approvals import Approvals
 from replication.permits.charging import Charging
 from replication.permits.collector import PendingCalls, VerdictCollector
-from replication.permits.enforcer import MAX_EVALUATIONS, PermitEnforcer
+from replication.permits.enforcer import EPOCH_PAUSES, MAX_EVALUATIONS, PermitEnforcer
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.schema.epochs import Replace, UpdateRules
@@ -262,6 +262,24 @@ def test_new_epoch_makes_the_enforcer_ask_again_a_bounded_number_of_times(change
     else:
         cluster.run()
     assert (cluster.charged, len(set(cluster.requests))) == (changes == 1, 1)
+
+
+@pytest.mark.parametrize("maxima", ["100 100 100 100", "none none none none"])
+@pytest.mark.parametrize("late_rounds", [len(EPOCH_PAUSES), len(EPOCH_PAUSES) + 1])
+def test_gate_that_learns_a_new_voter_late_gets_a_bounded_number_of_further_rounds(
+    maxima: str, late_rounds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.permits.enforcer.EPOCH_PAUSES", [0] * len(EPOCH_PAUSES))
+    cluster = Cluster(maxima)
+    builder = cluster.builder
+    old = builder.epoch
+    cluster.gate.voters = lambda: old if len(cluster.requests) < late_rounds else builder.epoch  # type: ignore[method-assign]
+    builder.change(Replace("m1", builder.voter("x1")))
+    cluster.limits["x1"] = cluster.limits.pop("m1")
+    del cluster.limits["m2"]
+    with pytest.raises(PermitUnavailableError) if late_rounds > len(EPOCH_PAUSES) else nullcontext():
+        cluster.run()
+    assert cluster.requests == cluster.requests[:1] * (len(EPOCH_PAUSES) + 1)
 
 
 def test_proof_from_new_voters_is_accepted_once_the_gate_knows_them() -> None:
