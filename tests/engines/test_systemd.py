@@ -7,14 +7,22 @@ service renews them while the other tests run.
 from __future__ import annotations
 
 import json
+import posixpath
 import re
+import secrets
 import shlex
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import pytest
-from tests.engines.lab import Guide, Host, PermitProbe, wait_until
+from tests.docs.pages import DOCS, code_blocks
+from tests.engines.lab import Guide, Host, Lab, PermitProbe, Process, wait_until
+from tests.engines.lab.browser import HostBrowser
 from tests.engines.lab.guide import Steps
 from tests.engines.systemd_hosts import (
     CLONE,
@@ -29,12 +37,25 @@ from tests.engines.systemd_hosts import (
     voter_of,
     wait_until_healthy,
 )
-from tests.support.operator_guides import ENGINE_SECTIONS, WITHOUT_SYSTEMD
+from tests.support.operator_guides import ENGINE_SECTIONS
+from tests.support.phone import Phone
 
 from replication.admin.hosts.host_services import format_options
 
-MAX_COMMANDS: Final = 20
-INSTALL: Final = "1. Install the software"
+MAX_COMMANDS_TO_START: Final = 6
+MAX_COMMANDS_TO_GROW: Final = 12
+OUTAGE_SECONDS: Final = 300
+CONSOLE: Final = "https://console.example.com:8443"
+CHAT: Final = "json://spare.example.com:8099/"
+MOVING_NAMES: Final = ("issuer.example.com", "console.example.com")
+GATE: Final = "runuser -u nobody -- acp gate agent-7 --dir /etc/acp"
+INSTALL: Final = "Install the software"
+START: Final = "2. Start the services"
+ENROLL: Final = "3. Enroll a phone"
+CONNECT: Final = "4. Connect the agent"
+GROW: Final = "8. Add three voters"
+MOVE: Final = "9. Move the console and the issuer"
+AGENT_HOST: Final = "10. Join an agent host"
 REPLACE: Final = "Replace a voter"
 WEB_CERTIFICATE: Final = "/etc/letsencrypt/live/console.example.com"
 SHORT_LIFETIME: Final = {"--name production": "--name production --lifetime 2m"}
@@ -47,7 +68,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
         self.send_response(200)
         self.end_headers()
-http.server.HTTPServer(("127.0.0.1", 8099), Handler).serve_forever()
+http.server.HTTPServer(("", 8099), Handler).serve_forever()
 """
 
 SANDBOXED_AGENT: Final = """
@@ -68,24 +89,27 @@ SETTINGS: Final = '[policy]\nkind = "file"\nfile = "policy"\n\n[monitoring]\nlis
 
 @dataclass
 class Deployment:
-    """The hosts of deploy.md, and what the reader saw in steps 1 to 7."""
+    """The hosts of deploy.md. The issuer shares its host with the console, and `spare` has no part in the guide."""
 
     issuer: Host
     nodes: list[Host]
     agents: Host
-    console: Host
+    spare: Host
     shared: str
-    steps: dict[int, Steps]
-    commands: int = 0
+    phone: Phone
+    chat: Process
+    tokens: dict[str, str] = field(default_factory=dict)
+    """The join token that each added voter has used."""
+    refunded: int = 0
+    """The total of the refunds up to the end of the growth."""
 
     def guide(self, page: str) -> Guide:
         titles = {
             "On the issuer's host": [self.issuer],
             "On each voter's host": self.nodes,
-            "On one voter's host": self.nodes[:1],
+            "On the first host": self.nodes[:1],
             "On three voters' hosts": self.nodes[:3],
             "On the agent host": [self.agents],
-            "On the console's host": [self.console],
             # These services share a host with a node, which is where they could do the most harm.
             "On the publisher's host": self.nodes[:1],
             "On the notifier's host": self.nodes[:1],
@@ -98,17 +122,30 @@ class Deployment:
     def token(self, arguments: str) -> str:
         return self.issuer.output(f"acp admin issuer token {arguments}")
 
-    def probe(self) -> PermitProbe:
+    def probe(self, tool: str = "get_balance", **arguments: object) -> PermitProbe:
         """Return a client that runs as a user without rights, and calls the sidecar as the guide describes."""
         create = "runuser -u acp-sidecar -- acp sidecar token agent-7 --dir /var/lib/acp-sidecar/enforcer"
         return PermitProbe(
             self.agents,
             "setpriv --reuid nobody --regid nogroup --clear-groups /opt/acp/bin/python",
             "127.0.0.1:8090",
-            tool="get_balance",
+            tool=tool,
+            arguments=arguments,
             cwd="/",
             env={"ACP_SIDECAR_TOKEN": self.agents.output(create), "PROMPT": "Show my balance."},
         )
+
+    def review(self) -> None:
+        """Request the refund of step 4, and allow it on the phone once the notification has arrived."""
+        guide = self.guide("deploy.md")
+        conversation = {'"test"': f'"{secrets.token_hex(8)}"'}
+        pending = guide.run(CONNECT, replace=conversation | {'"wait_seconds": 50': '"wait_seconds": 0'})
+        assert '{"outcome":"pending"' in pending.output
+        proposal = pending.find(PROPOSAL)
+        wait_until(lambda: proposal in self.chat.output(), "the notification has arrived")
+        wait_until(lambda: self.phone.approve(proposal), "the phone has approved")
+        assert '{"outcome":"allowed"' in guide.run(CONNECT, blocks=[1], replace=conversation).output
+        self.refunded += 450
 
     def decide(self, action: str, agent: str) -> str:
         proposal: str = acp(self.nodes[0], f"propose {action} {agent}")["id"]
@@ -125,41 +162,107 @@ def aliases_of(name: str) -> list[str]:
     return [f"{name}.example.com", *mirrors]
 
 
-@pytest.fixture(scope="module")
-def deployment(boot: Callable[..., Host]) -> Iterator[Deployment]:
-    names = ("issuer", "node-1", "node-2", "node-3", "node-4", "agents", "console")
-    hosts = [boot(f"systemd-{name}", aliases_of(name)) for name in names]
-    issuer, *nodes, agents, console = hosts
-    with shared_directory(issuer) as shared:
-        # The guide's prerequisites.
-        clone(hosts, shared)
-        issuer.run("mkdir /media/offline")
-        console.run(
-            f"umask 077; mkdir -p {WEB_CERTIFICATE}; cd {WEB_CERTIFICATE}; openssl req -x509 -newkey ec -nodes "
-            "-pkeyopt ec_paramgen_curve:P-256 -subj /CN=console.example.com -keyout privkey.pem -out fullchain.pem"
-        )
-        for host in hosts:
-            host.run("systemctl stop ssh", check=False)
+def save_files(host: Host, *names: str) -> None:
+    """Save the TOML blocks of deploy.md whose first lines have these names."""
+    blocks = {code.partition("\n")[0]: code for _, code in code_blocks(DOCS / "operate/deploy.md")}
+    for name in names:
+        host.write(posixpath.join(CLONE, name), re.sub(r'slack://[^"]+', CHAT, blocks[f"# {name}"]))
 
-        result = Deployment(issuer, nodes, agents, console, shared, {})
-        steps = result.steps
+
+def get_web_certificate(host: Host, shared: str) -> None:
+    """Give a host a certificate for the console, which only root can read. The phone then trusts no other."""
+    host.run(
+        f"umask 077; mkdir -p {WEB_CERTIFICATE}; cd {WEB_CERTIFICATE}; openssl req -x509 -newkey ec -nodes "
+        "-pkeyopt ec_paramgen_curve:P-256 -subj /CN=console.example.com -keyout privkey.pem -out fullchain.pem; "
+        f"cp fullchain.pem {shared}/web.crt"
+    )
+
+
+def invite(guide: Guide, host: Host, name: str, phone: Phone, answer: str) -> None:
+    """Follow step 3, and answer its question about the fingerprint."""
+    with ThreadPoolExecutor() as pool:
+        saving = {"anna": f"{name} >/root/{name}.link"}
+        steps = pool.submit(guide.run, ENROLL, replace=saving, stdin=answer, check=answer == "y\n")
+        fingerprint = phone.scan(wait_until(lambda: host.output(f"grep ^https /root/{name}.link"), "the link appears"))
+        assert fingerprint in steps.result().find(r"^.*\[y/N\]")
+
+
+@pytest.fixture(scope="module")
+def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
+    """The result of part 1. `deployment` grows it, so its own tests come first."""
+    first = boot("systemd-node-1", [*aliases_of("node-1"), *MOVING_NAMES])
+    spare = boot("systemd-spare", aliases_of("spare"))
+    with shared_directory(first) as shared, ExitStack() as stack:
+        chat = spare.start(f"exec python3 -c {shlex.quote(WEBHOOK)}")
+        stack.callback(chat.stop)
+        phone = Phone(HostBrowser(spare, CONSOLE, f"--cacert {shared}/web.crt"))
+        result = Deployment(first, [first], first, spare, shared, phone, chat)
+        clone([first], shared)
+        get_web_certificate(first, shared)
+        first.run("mkdir /media/offline")
+        result.guide("deploy.md").run(INSTALL, hosts={"On every host": [first]}, timeout=900)
+        save_files(first, "rules.toml", "policy.toml", "/etc/acp/notify.toml")
+        first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n")
+
         guide = result.guide("deploy.md")
-        steps[1] = guide.run(INSTALL, hosts={"On every host": hosts[:1]}, timeout=900)
-        reuse_build(issuer, hosts[1:], shared)
-        guide.run(INSTALL, hosts={"On every host": hosts[1:]})
-        steps[2] = guide.run("2. Create the issuer", replace=SHORT_LIFETIME)
-        tokens = dict(zip((node.name for node in nodes), steps[2].find_all(TOKEN), strict=True))
-        steps[3] = guide.run("3. Join the voters", replace=pasting(tokens))
-        wait_until_healthy(nodes)
-        steps[4] = guide.run("4. Check the cluster")
-        token = guide.run("5. Join an agent host", blocks=[0]).find(TOKEN)
-        steps[5] = guide.run("5. Join an agent host", blocks=[1, 2], replace=pasting(token))
-        token = guide.run("6. Join the console", blocks=[0]).find(TOKEN)
-        steps[6] = guide.run("6. Join the console", blocks=[1], replace=pasting(token))
-        steps[7] = guide.run("7. Take the root CA offline")
-        result.commands = guide.commands
-        assert not [heading for heading in guide.unused() if heading[0].isdigit()]
+        guide.run(START, replace=SHORT_LIFETIME)
+        invite(guide, first, "anna", phone, "y\n")
+        guide.run(CONNECT, blocks=[0])
+        assert guide.commands <= MAX_COMMANDS_TO_START
+        for heading in ("5. Send notifications", "6. Back up", "7. Take the root CA offline"):
+            guide.run(heading)
         yield result
+
+
+def add_voters(deployment: Deployment, hosts: Sequence[Host]) -> None:
+    """Follow step 8."""
+    deployment.nodes += hosts
+    guide = deployment.guide("deploy.md")
+    for host, votes in zip(hosts, (1, 2, 2), strict=True):
+        name = voter_of(host)
+        token = deployment.tokens[name] = guide.run(GROW, blocks=[0], env={"NAME": name}).find(TOKEN)
+        joined = guide.run(GROW, blocks=[1], hosts={"On the new voter's host": [host]}, replace=pasting(token))
+        for voter in deployment.nodes[:votes]:
+            variables = {"PROPOSAL": joined.find(PROPOSAL), "VOTER": voter_of(voter)}
+            guide.run(GROW, blocks=[2], hosts={"On each approving voter's host": [voter]}, env=variables, stdin="y\n")
+        wait_until(partial(acp, host, "node health --service ready"), f"{name} has copied the audit log")
+    wait_until_healthy(deployment.nodes)
+    assert "Healthy: 4 of 4 nodes online (quorum: 3)" in guide.run(GROW, blocks=[3]).output
+    assert guide.commands <= MAX_COMMANDS_TO_GROW
+
+
+@pytest.fixture(scope="module")
+def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> Deployment:
+    """The result of part 2, during which no call may fail."""
+    result = one_voter
+    first, shared = result.nodes[0], result.shared
+    hosts = [boot(f"systemd-{name}", aliases_of(name)) for name in ("node-2", "node-3", "node-4", "services", "agents")]
+    *voters, services, agents = hosts
+    hosts.append(result.spare)
+    clone(hosts, shared)
+    reuse_build(first, hosts, shared)
+    result.guide("deploy.md").run(INSTALL, hosts={"On every host": hosts})
+    for host in (*voters, result.spare):
+        save_files(host, "policy.toml")
+
+    with result.probe("refund", amount=1) as refunds:
+        # The agent host joins early, so that a sidecar which knew only the first voter has to outlive that voter.
+        result.agents = agents
+        guide = result.guide("deploy.md")
+        guide.run(AGENT_HOST, blocks=[1], replace=pasting(guide.run(AGENT_HOST, blocks=[0]).find(TOKEN)))
+        with result.probe() as reads:
+            add_voters(result, voters)
+            get_web_certificate(services, shared)
+            guide.run(MOVE, blocks=[0])
+            first.run(f"rm -r {WEB_CERTIFICATE}; mv /media/offline {shared}")
+            services.run(f"mv {shared}/offline /media")
+            lab.publish(services.address, MOVING_NAMES)
+            guide.run(MOVE, blocks=[1], hosts={"On the console's host": [services]})
+            result.issuer = services
+    assert refunds.refusals + reads.refusals == []
+    result.refunded += refunds.granted
+    result.guide("deploy.md").run(AGENT_HOST, blocks=[2, 3])
+    return result
 
 
 @pytest.fixture
@@ -171,27 +274,66 @@ def probe(deployment: Deployment) -> Iterator[PermitProbe]:
         assert running.refusals == []
 
 
-def test_deployment_as_written_takes_at_most_20_commands_and_copies_no_file(deployment: Deployment) -> None:
-    assert deployment.commands <= MAX_COMMANDS
-    blocks = [block for block in deployment.guide("deploy.md").blocks if block.heading != WITHOUT_SYSTEMD]
-    blocks += [block for block in deployment.guide("membership.md").blocks if block.heading == REPLACE]
-    code = "".join(block.code for block in blocks)
-    assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", code)
-    cluster_ids = {
-        re.findall(r"Cluster ID: (\w+)", result.stdout + result.stderr)[0] for _, result in deployment.steps[3].results
-    }
-    assert len(cluster_ids) == 1
-    assert "Healthy: 4 of 4 nodes online (quorum: 3)" in deployment.steps[4].output
-    assert '{"outcome":"allowed"' in deployment.steps[5].output
+def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: Deployment) -> None:
+    guide = one_voter.guide("deploy.md")
+    guide.run("Upgrade the only voter")
+    one_voter.review()
+    assert one_voter.nodes[0].output("ls /var/backups/acp/node-1-*.backup")
+    counted = "".join(block.code for block in guide.blocks if block.heading in (START, ENROLL, CONNECT, GROW))
+    assert not re.search(r"\||\b(for|while|sh)\b", counted), "no command hides others"
+    replacement = "".join(block.code for block in one_voter.guide("membership.md").blocks if block.heading == REPLACE)
+    assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", counted + replacement)
+
+
+def test_one_voter_lets_a_phone_stop_and_release_an_agent(one_voter: Deployment) -> None:
+    one_voter.phone.stop("agent-7")
+    wait_until(lambda: one_voter.agents.run(GATE, check=False, cwd="/").code == 4, "the agent is stopped")
+    proposal = one_voter.guide("deploy.md").run("Stop and release an agent", stdin="y\n").find(PROPOSAL)
+    wait_until(lambda: one_voter.phone.approve(proposal), "the phone has approved")
+    wait_until(lambda: one_voter.agents.succeeds(GATE, cwd="/"), "the agent is released")
+
+
+def test_one_voter_repeats_its_start_and_enrolls_no_unconfirmed_phone(one_voter: Deployment) -> None:
+    [host] = one_voter.nodes
+    guide = one_voter.guide("deploy.md")
+    assert guide.run(START, replace=SHORT_LIFETIME).find_all(f"{TOKEN}|warning") == []
+    assert not host.succeeds("test -e /var/lib/acp-ca"), "no second root CA may appear"
+    invite(guide, host, "bob", Phone(HostBrowser(host, CONSOLE, "--insecure")), "")
+    assert [approver["name"] for approver in acp(host, "admin approvers list")] == ["anna"]
+    for unit in ("acp-console", "acp-sidecar", "acp-notify"):
+        for attack in ("ls /var/lib/acp/node-1", "ls /var/lib/acp-issuer", "acp join --name x --service publish"):
+            assert not host.succeeds(inside_unit(host, unit, attack)), (unit, attack)
+
+
+def test_grown_cluster_has_its_log_and_limit_totals(deployment: Deployment) -> None:
+    for host in deployment.nodes:
+        assert int(acp(host, "policy limits")["limits"][0]["used"]) == deployment.refunded
+    verify = "runuser -u acp-console -- acp audit verify --json --dir /var/lib/acp-console/viewer"
+    assert [node["result"] for node in json.loads(deployment.issuer.output(verify, cwd="/"))["nodes"]] == ["valid"] * 4
     doctor = "runuser -u acp -- acp doctor --json --node-dir /var/lib/acp/node-1"
     findings = json.loads(deployment.nodes[0].run(doctor, check=False).stdout)
     assert [finding for finding in findings if finding["severity"] == "critical"] == []
-    assert deployment.agents.succeeds("runuser -u nobody -- acp gate agent-7 --dir /etc/acp", cwd="/")
+    assert deployment.nodes[0].output("find /var/lib/acp-* -name '*.key'") == ""
 
 
-def test_console_with_root_only_web_key_serves_https(deployment: Deployment) -> None:
-    request = f"curl -sS -L --cacert {WEB_CERTIFICATE}/fullchain.pem https://console.example.com:8443/"
-    assert "Agent Consensus" in deployment.console.output(request)
+def test_grown_cluster_without_its_first_host_works_for_five_minutes_and_after_restarts(deployment: Deployment) -> None:
+    first = deployment.nodes[0]
+    try:
+        with deployment.probe() as reads:
+            first.power_off()
+            end = time.monotonic() + OUTAGE_SECONDS
+            while time.monotonic() < end:
+                deployment.review()
+                reads.wait_for_grants(30)
+        assert reads.refusals == []
+        deployment.issuer.run("systemctl restart acp-issuer acp-console acp-notify")
+        deployment.agents.run("systemctl restart acp-sidecar")
+        with deployment.probe("refund", amount=1) as refunds:
+            deployment.review()
+        assert refunds.refusals == []
+    finally:
+        first.power_on()
+    wait_until_healthy(deployment.nodes)
 
 
 def test_services_cannot_read_root_key_or_change_settings(deployment: Deployment) -> None:
@@ -202,15 +344,13 @@ def test_services_cannot_read_root_key_or_change_settings(deployment: Deployment
     assert not deployment.nodes[0].succeeds("su - acp -c 'touch ~/.profile'")
     assert deployment.nodes[0].output("su - acp -c pwd") == "/var/lib/acp"
     assert not deployment.agents.succeeds("runuser -u nobody -- ls /var/lib/acp-sidecar/enforcer")
-    for host in (issuer, *deployment.nodes, deployment.agents, deployment.console):
+    for host in (issuer, *deployment.nodes, deployment.agents, deployment.spare):
         assert host.output("find /var/lib/acp* -user root") == ""
         assert not host.succeeds("journalctl | grep -F acp1.")
 
 
-def test_issuer_commands_with_offline_root_repeat_and_rotate(deployment: Deployment, probe: PermitProbe) -> None:
+def test_issuer_commands_with_offline_root_rotate(deployment: Deployment, probe: PermitProbe) -> None:
     issuer = deployment.issuer
-    repeated = deployment.guide("deploy.md").run("2. Create the issuer", replace=SHORT_LIFETIME)
-    assert repeated.find_all(TOKEN) == []
     assert not issuer.succeeds("acp admin issuer rotate")
     assert not issuer.succeeds("test -e /var/lib/acp-ca"), "no second root CA may appear"
     rotated = json.loads(issuer.output("acp admin issuer rotate --ca-dir /media/offline/acp-ca --json"))
@@ -220,7 +360,7 @@ def test_issuer_commands_with_offline_root_repeat_and_rotate(deployment: Deploym
 
 
 def test_join_on_a_terminal_hides_the_token_and_reports_a_failed_start(deployment: Deployment) -> None:
-    host = deployment.console
+    host = deployment.spare
     token = deployment.token("viewer typed")
     terminal = host.start("exec script -qefc 'acp join --service notify' /dev/null")
     wait_until(lambda: "Token: " in terminal.output(), "the prompt appears")
@@ -233,7 +373,7 @@ def test_join_on_a_terminal_hides_the_token_and_reports_a_failed_start(deploymen
 
 
 def test_join_waiting_for_issuer_has_no_privileges_and_no_token_in_process_list(deployment: Deployment) -> None:
-    host = deployment.console
+    host = deployment.spare
     token = deployment.token("viewer waiting")
     deployment.issuer.run("systemctl stop acp-issuer")
     host.write("/root/token", token, 0o600)
@@ -252,7 +392,7 @@ def test_join_waiting_for_issuer_has_no_privileges_and_no_token_in_process_list(
 
 
 def test_join_with_bad_token_is_refused_and_starts_nothing(deployment: Deployment, probe: PermitProbe) -> None:
-    host = deployment.console
+    host = deployment.spare
 
     def refusal(token: str, options: str) -> str:
         result = host.run(f"acp join {options}", stdin=token, check=False)
@@ -260,12 +400,13 @@ def test_join_with_bad_token_is_refused_and_starts_nothing(deployment: Deploymen
         assert token not in result.stdout + result.stderr
         return result.stderr
 
-    node_options = "--address console.example.com:7001 --policy manual"
+    node_options = "--address spare.example.com:7001 --policy manual"
     expired = deployment.token("viewer late --expires 1s")
-    assert "[TOKEN_USED]" in refusal(deployment.steps[2].find(TOKEN), node_options)
+    assert "[TOKEN_USED]" in refusal(deployment.tokens["node-2"], node_options)
     assert "needs a token with the role viewer" in refusal(deployment.token("node node-9"), "--service publish")
     viewer = deployment.token("viewer spare")
     assert "[TOKEN_MISMATCH]" in refusal(viewer, f"--role node {node_options}")
+    assert "only on the issuer's host" in refusal(viewer, "--name other --service publish")
     assert "No such option" in refusal(viewer, "--service publish --options=--unknown")
     assert "[TOKEN_EXPIRED]" in refusal(expired, "--service publish")
 
@@ -282,15 +423,15 @@ def test_join_with_bad_token_is_refused_and_starts_nothing(deployment: Deploymen
         false_issuer.stop()
     assert "[ISSUER_UNTRUSTED]" in result.stderr
 
-    assert not host.succeeds("systemctl is-enabled acp-publish || systemctl is-enabled acp-node@node-1")
-    assert not host.succeeds("test -e /etc/acp/node-1/settings.toml")
+    assert not host.succeeds("systemctl is-enabled acp-publish || systemctl is-enabled acp-node@node-2")
+    assert not host.succeeds("test -e /etc/acp/node-2/settings.toml")
     host.run("acp join --service publish", stdin=viewer)  # None of the refusals has used up the token.
     host.run("systemctl disable --now acp-publish")
 
 
 def test_format_options_with_special_characters_reaches_the_service_unchanged(deployment: Deployment) -> None:
     words = ["--command", "sh -c 'echo \"$HOME\" `id`'", "a\\b", "%i", "${X}", "", "#", "ü;"]
-    host = deployment.console
+    host = deployment.spare
     host.write("/root/test.env", format_options(words).decode())
     program = "/usr/bin/python3 -c 'import json, sys; print(json.dumps(sys.argv[1:]))' '$ACP_OPTIONS'"
     assert json.loads(host.output(f"systemd-run -q --pipe -p EnvironmentFile=/root/test.env {program}")) == words
@@ -350,7 +491,7 @@ def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: D
     guide.run("Publish the status list", blocks=[3])
     guide.run("Follow the status list")
 
-    follower = deployment.console
+    follower = deployment.spare
     follower.write(f"{CLONE}/genesis.json", deployment.nodes[0].read("/var/lib/acp/node-1/genesis.json"))
     epoch = {"N:DIGEST": acp(deployment.nodes[0], "status")["epoch_pin"]}
     guide.run(
@@ -429,9 +570,7 @@ def test_node_whose_port_is_busy_retries_and_exports_process_metrics(
     host.write("/root/config/policy/policy.toml", POLICY)
     host.write("/root/config/policy/checks.py", "def limit(call):\n    return None\n")
     host.write("/root/config/node.toml", SETTINGS)
-    host.run(
-        "acp join --settings /root/config/node.toml; rm -r /root/config", stdin=deployment.steps[2].find_all(TOKEN)[3]
-    )
+    host.run("acp join --settings /root/config/node.toml; rm -r /root/config", stdin=deployment.tokens["node-4"])
     assert "process_cpu_seconds_total" in host.output("curl -sS http://127.0.0.1:9101/metrics")
 
     host.run("systemctl stop acp-node@node-4")
@@ -482,7 +621,7 @@ def test_replacement_keeps_policy_and_settings(
         host = boot(host.name, aliases_of("node-4"))
         deployment.nodes[3] = host
         clone([host], deployment.shared)
-        reuse_build(deployment.issuer, [host], deployment.shared)
+        reuse_build(deployment.nodes[0], [host], deployment.shared)
         deployment.guide("deploy.md").run(INSTALL, hosts={"On every host": [host]})
         without_settings = guide.run(
             REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token), check=False
@@ -556,7 +695,7 @@ def test_every_service_renews_its_certificate_inside_its_sandbox(deployment: Dep
     services = [
         *((node, f"acp-node@{voter_of(node)}", f"acp/{voter_of(node)}/tls/node.crt") for node in deployment.nodes),
         (deployment.agents, "acp-sidecar", "acp-sidecar/enforcer/clients/enforcer.crt"),
-        (deployment.console, "acp-console", "acp-console/viewer/clients/viewer.crt"),
+        (deployment.issuer, "acp-console", "acp-console/viewer/clients/viewer.crt"),
         (first, "acp-publish", "acp-publish/viewer/clients/viewer.crt"),
         (first, "acp-notify", "acp-notify/viewer/clients/viewer.crt"),
         (first, "acp-executor@executor-1", "acp-executor/executor-1/executor.crt"),
@@ -571,10 +710,10 @@ def test_every_service_renews_its_certificate_inside_its_sandbox(deployment: Dep
 
 
 def test_added_voter_becomes_ready_after_the_votes(deployment: Deployment) -> None:
-    host = deployment.console
+    host = deployment.spare
     guide = deployment.guide("membership.md")
     token = guide.run("Add a voter", blocks=[0], env={"NAME": "node-5"}).find(TOKEN)
-    variables = {"ADDRESS": "console.example.com:7001", "POLICY": "deploy/systemd/policy.toml"}
+    variables = {"ADDRESS": "spare.example.com:7001", "POLICY": "policy.toml"}
     joined = guide.run(
         "Add a voter", blocks=[1], hosts={"On the new host": [host]}, env=variables, replace=pasting(token)
     )
@@ -586,7 +725,7 @@ def test_added_voter_becomes_ready_after_the_votes(deployment: Deployment) -> No
 
 def test_removal_leaves_only_the_backups(deployment: Deployment) -> None:
     """This test destroys the deployment, so it must stay the last one."""
-    hosts = [deployment.issuer, *deployment.nodes, deployment.agents, deployment.console]
+    hosts = [deployment.issuer, *deployment.nodes, deployment.agents, deployment.spare]
     guide = deployment.guide("upgrade.md")
     first = deployment.nodes[0]
     first.write("/var/backups/acp/kept.backup", "backup")

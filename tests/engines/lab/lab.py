@@ -137,10 +137,10 @@ class Lab:
             draft = self.state / "hosts.new"
             draft.write_text(json.dumps(records), encoding="utf-8")
             draft.replace(self.state / "hosts.json")
-            self._publish(address, [name, *aliases])
+            self.publish(address, [name, *aliases])
         return Host(self.cache, self.state, name, address, kind)
 
-    def _publish(self, address: str, names: Sequence[str]) -> None:
+    def publish(self, address: str, names: Sequence[str]) -> None:
         """Point names at an address. The file changes in place, because every host has it mounted as /etc/hosts."""
         with (self.state / "etc-hosts").open("r+", encoding="utf-8") as file:
             addresses = {name: known for known, name in map(str.split, file)}

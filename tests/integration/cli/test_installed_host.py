@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import time
 from dataclasses import replace
@@ -11,18 +12,22 @@ from typing import Any
 import msgspec
 import pytest
 
+from replication._util.codec import encode
 from replication._util.files import KeyFileError
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.hosts import host_services
 from replication.cli.common import installed_host
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import CommandResult
+from replication.cli.operations import admin_invite
+from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
 from replication.issuer import administration
 from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
 from replication.issuer.joining import JoinOptions
 from replication.issuer.tokens import Charter, Token
 from replication.schema.genesis import Genesis, parse_genesis
+from replication.schema.records import Device, DeviceSigned
 from replication.verify.genesis_file import load_genesis
 
 
@@ -114,6 +119,36 @@ def test_join_with_web_key_that_another_user_can_redirect_raises(token: Token, t
     options = f"--origin https://localhost:1 --listen 127.0.0.1:1 --tls-cert {key} --tls-key {key}"
     with pytest.raises(KeyFileError):
         installed_host.join(JoinOptions(Path(), viewer.text), "console", options, lambda _: CommandResult({}))
+
+
+@pytest.mark.parametrize(
+    "options", ["--name a", "--name a --agent b", "--name a --agent b --dir c", "t --name a --agent b", "t --agent b"]
+)
+def test_join_by_name_without_an_issuer_or_with_a_token_is_refused(options: str) -> None:
+    assert main(["join", *options.split()]) == ExitCode.USAGE
+
+
+@pytest.mark.parametrize(
+    ("approver", "origin", "answer", "code"),
+    [
+        ("anna", "https://console", "y\n", ExitCode.OK),
+        ("anna", "https://console", "", ExitCode.INTERRUPTED),
+        ("bob", "https://console", "y\n", ExitCode.OPERATOR),
+        ("anna", "", "y\n", ExitCode.OPERATOR),
+    ],
+)
+def test_invite_votes_only_for_the_invited_and_confirmed_device(
+    approver: str, origin: str, answer: str, code: ExitCode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device = DeviceSigned.by(SigningKey.generate(), Device("0" * 64, approver, "phone", origin))
+    voted = tmp_path / "voted"
+    monkeypatch.setattr(host_services, "TMPFILES", tmp_path)
+    monkeypatch.setattr(host_services, "own_node", lambda: host_services.select_service(Role.NODE, "node-1", None))
+    monkeypatch.setattr(admin_invite, "_create_link", lambda *_: "https://console/enter?link=secret")
+    monkeypatch.setattr(admin_invite, "_wait_for_device", lambda *_: encode(device).decode())
+    monkeypatch.setattr(admin_invite, "_enroll", lambda *_: [str(voted.write_text(""))])
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    assert (main(["admin", "approvers", "invite", "anna"]), voted.exists()) == (code, code == ExitCode.OK)
 
 
 def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -282,6 +282,22 @@ def test_gate_that_learns_a_new_voter_late_gets_a_bounded_number_of_further_roun
     assert cluster.requests == cluster.requests[:1] * (len(EPOCH_PAUSES) + 1)
 
 
+@pytest.mark.parametrize(("proposal_id", "later_quorum", "expected"), [("", 2, True), ("", 1, False), ("p", 2, False)])
+def test_unproposed_review_gets_new_verdicts_only_if_the_quorum_has_risen(
+    proposal_id: str, later_quorum: int, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    voters = SimpleNamespace(n=1, quorum=1)
+
+    async def learn_epoch(_seconds: float) -> None:
+        voters.n = voters.quorum = later_quorum
+
+    cluster = Cluster()
+    monkeypatch.setattr(cluster.gate, "voters", lambda: voters)
+    monkeypatch.setattr(asyncio, "sleep", learn_epoch)
+    stored: Any = SimpleNamespace(proposal_id=proposal_id, permit=SimpleNamespace(verdicts=["m1"]))
+    assert asyncio.run(cluster._is_outgrown(stored)) is expected
+
+
 def test_proof_from_new_voters_is_accepted_once_the_gate_knows_them() -> None:
     cluster = Cluster()
     builder = cluster.builder
