@@ -23,7 +23,7 @@ from replication.errors import ReplicationError, ResponseError
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.permits.uploads import Uploads
 from replication.schema.epochs import Voter
-from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
+from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest, VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
@@ -50,9 +50,6 @@ delay every later request.
 GATHER_SECONDS: Final = 0.001
 """The pause between concurrent requests that ends a batch. A batch shares one message and one signature per voter."""
 
-NEW_VOTER_SECONDS: Final = 5.0
-"""The time for which a new voter may still lack the block that admitted it, and therefore refuse to sign."""
-
 NOTICES_PER_TRANSCRIPT: Final = 2
 """The number of notices that a voter may send per transcript: one to enable uploads, and one to ask for a resend."""
 
@@ -73,6 +70,8 @@ class _VoterStream:
         self.outbox: dict[str, PermitRequest] = {}
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
+        self.is_not_signing = False
+        """Whether the voter's last response was a refusal to sign, which a new epoch causes for a moment."""
         self._outstanding = 0
         self._skew_ms = 0
         """The minimum amount by which the voter's clock is ahead. No delay can increase it."""
@@ -141,6 +140,7 @@ class _VoterStream:
         except grpc.aio.AioRpcError as error:
             failure = translate(error, self._endpoint, True)
             self._transport.report_failure(failure)
+            self.is_not_signing = failure.reason == "NOT_SIGNING"
             return str(failure) or "the node closed the stream"
         except (ReplicationError, DecodeError) as error:
             return f"the node sent an invalid verdict: {error}"
@@ -192,6 +192,7 @@ class _VoterStream:
     async def _read(self, call: Any) -> None:
         async for message in call:
             response = RequestPermitsResponse.FromString(message)
+            self.is_not_signing = False
             verdicts = response.verdicts
             self._skew_ms = max(0, response.clock_ms - host_time_ms())
             self._outstanding -= self._on_verdicts(verdicts, self._skew_ms) if verdicts else 0
@@ -221,7 +222,6 @@ class PermitTransport:
     def __init__(self, transport: Transport, cluster: str) -> None:
         self._transport = transport
         self._voters: tuple[Voter, ...] = ()
-        self._has_new_voter_until = 0.0
         self._streams: dict[Voter, _VoterStream] = {}
         self._credentials: Credentials | None = None
         self._draining: set[asyncio.Task[None]] = set()
@@ -254,7 +254,6 @@ class PermitTransport:
             return
         if voters.voters is not self._voters:
             self._set_voters(voters.voters)
-        collector.is_epoch_changing = time.monotonic() < self._has_new_voter_until
         if self._sweeping is None:
             self._sweeping = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
         for voter, stream in self._streams.items():
@@ -263,6 +262,8 @@ class PermitTransport:
             else:
                 stream.send(request, collector.transcript)
         await settled.wait()
+        if collector.outcome is VerdictValue.ERROR:
+            collector.is_epoch_changing |= any(stream.is_not_signing for stream in self._streams.values())
 
     def _replace_streams(self) -> None:
         """Send later requests over new streams, and close each old stream once it has no waiting request."""
@@ -305,7 +306,6 @@ class PermitTransport:
             self._streams.pop(removed).task.cancel()
             self._calls.fail([removed.id], "the stream to the voter was closed")
         for added in [voter for voter in voters if voter not in self._streams]:
-            self._has_new_voter_until = time.monotonic() + NEW_VOTER_SECONDS if self._voters else 0.0
             endpoint = Endpoint(added.address, added.id)
             on_verdicts = partial(self._calls.receive, added)
             on_failure = partial(self._calls.fail, [added.id])

@@ -101,6 +101,9 @@ The other nodes run a timer for only one command of this node at a time. A fault
 ballot in turn, and without this limit a vote could end up behind a long queue.
 """
 
+MAX_JOIN_LAG_MS: Final = 1000
+"""The time by which a pending voter may trail a peer, and still count as caught up (§10)."""
+
 SWEEP_INTERVAL_MS: Final = 200
 """The interval between checks for pending commands that can no longer take effect."""
 
@@ -391,13 +394,7 @@ class Core:
         if not page:
             self._end_fetch(now_ms, helped=False)
             self._next_probe_ms = now_ms + SWEEP_INTERVAL_MS
-            if 0 < height <= self.replica.height:
-                self._peers_not_ahead.add(fetch.peer)
-            epoch = self.application.epoch
-            # §10: at least one of f + 1 peers is honest. A single peer could make a new voter join before it has caught
-            # up.
-            if len(self._peers_not_ahead.intersection(epoch.ids)) > epoch.max_faulty:
-                self.replica.join(now_ms)
+            self._join_if_caught_up(fetch.peer, height, now_ms)
             return 0
         self._block_sync.record_height(fetch.peer, height)
         taken = 0
@@ -412,7 +409,19 @@ class Core:
             raise
         if taken == len(page):
             self._end_fetch(now_ms, helped=page[-1][0].height >= fetch.height)
+            # A busy cluster always has another block, so a page that took little time must count as well.
+            if now_ms - fetch.started_ms <= MAX_JOIN_LAG_MS and height <= self.replica.height:
+                self._join_if_caught_up(fetch.peer, height, now_ms)
         return taken
+
+    def _join_if_caught_up(self, peer: str, height: int, now_ms: int) -> None:
+        """Note the height that a peer has just reported, and let a pending voter join once it lacks no block."""
+        if 0 < height <= self.replica.height:
+            self._peers_not_ahead.add(peer)
+        epoch = self.application.epoch
+        # §10: at least one of f + 1 peers is honest. A single peer could make a new voter join before it has caught up.
+        if len(self._peers_not_ahead.intersection(epoch.ids)) > epoch.max_faulty:
+            self.replica.join(now_ms)
 
     def _end_fetch(self, now_ms: int, *, helped: bool) -> None:
         fetch = self._fetching
