@@ -1,4 +1,4 @@
-"""Measures the CPU usage of idle voters, as a container runtime would.
+"""Measures the CPU usage of an idle `acp dev` and of idle voters, as a container runtime would.
 
 Usage: `python -m tests.benchmarks.bench_idle [VOTERS ...]`
 
@@ -16,6 +16,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.support.dev_cluster import dev_cluster
+
 from acp_harness.bench import running_cluster
 from replication._util.addresses import split_address
 from replication.cli.common.signals import StoppableRunner
@@ -30,16 +32,19 @@ REQUEST_INTERVALS = {"/readyz": 2, "/livez": 10, "/metrics": 15}
 
 
 def cpu_seconds(root: int) -> float:
-    """Return the CPU time of a process and its children."""
+    """Return the CPU time of a process and its descendants."""
     ticks = 0
+    descendants = 0.0
     for file in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = file.read_text().rpartition(")")[2].split()
         except OSError:
             continue
-        if root in (int(file.parent.name), int(fields[1])):
-            ticks += sum(map(int, fields[11:15]))
-    return ticks / os.sysconf("SC_CLK_TCK")
+        if root == int(file.parent.name):
+            ticks = sum(map(int, fields[11:15]))
+        elif root == int(fields[1]):
+            descendants += cpu_seconds(int(file.parent.name))
+    return descendants + ticks / os.sysconf("SC_CLK_TCK")
 
 
 async def request_repeatedly(address: str, path: str, seconds: int) -> None:
@@ -69,7 +74,17 @@ async def measure(pids: dict[Path, int]) -> str:
     )
 
 
+def measure_dev() -> float:
+    """Return the cores that `acp dev` uses with all its processes, while no browser shows its console."""
+    with tempfile.TemporaryDirectory() as scratch, dev_cluster(Path(scratch), "--dir", "cluster") as dev:
+        time.sleep(SETTLE_SECONDS)
+        before = cpu_seconds(dev.process.pid)
+        time.sleep(SECONDS)
+        return (cpu_seconds(dev.process.pid) - before) / SECONDS
+
+
 def main() -> None:
+    print(f"idle acp dev: {measure_dev():.1%} of a core")
     for voters in map(int, sys.argv[1:] or ["4", "13"]):
         with tempfile.TemporaryDirectory(prefix="acp-idle-") as scratch, StoppableRunner() as runner:
             directory = Path(scratch) / "cluster"

@@ -5,12 +5,14 @@ from __future__ import annotations
 import webbrowser
 from collections.abc import Callable
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import expect
 from tests.browser.conftest import OpenPage
 from tests.browser.office import Office
 from tests.support.dev_cluster import until
+from tests.support.http_service import http_service
 
 from replication.cli.common.sign_in import open_in_browser
 
@@ -41,3 +43,18 @@ def test_sign_in_form_before_it_is_submitted_passes_page_checks(
     page.route("**/*.js", lambda route: route.fulfill(body="", content_type="text/javascript"))
     page.goto(f"{dev.url}/enter?link=unused")
     check_page(page)
+
+
+def test_proposal_link_from_another_site_opens_only_after_sign_in(dev: Office, open_page: OpenPage) -> None:
+    link = f"http://localhost:{urlsplit(dev.url).port}/proposals/{dev.transfer}"
+    page = open_page(signed_in=False).context.new_page()  # The fixture's own page must stay on one origin.
+    page.goto(link)
+    expect(page.get_by_text("Sign in with the link")).to_be_visible()
+    assert urlsplit(dev.url).path not in page.url + page.content(), "the agent has the link too"
+    page.goto(dev.new_link(), wait_until="commit")
+    page.wait_for_url(f"{dev.url}/")
+    with http_service(lambda *_: (200, f'<p><a href="{link}">Decide</a>'.encode())) as chat:
+        page.goto(f"http://127.0.0.1:{chat}/")
+        page.get_by_role("link").click()
+    page.wait_for_url(f"{dev.url}/proposals/{dev.transfer}")
+    expect(page.get_by_role("main")).to_contain_text("ACME Ltd")

@@ -192,7 +192,7 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
     with http_service(lambda *_: (200, f'<p><a href="{text.split()[-1]}">{title}</a>'.encode())) as chat:
         anna.goto(f"http://127.0.0.1:{chat}/")
         began = time.monotonic()
-        anna.get_by_role("link", name="terminate agent-8: your vote is needed").click()
+        anna.get_by_role("link", name=title).click()
     expect(anna.get_by_role("main")).to_contain_text("Needs 1 approval from group oncall (@anna (you) or @carl).")
     expect(anna.get_by_text("Approved so far by: @bob")).to_be_in_viewport()
     expect(anna.get_by_role("button", name="Approve", exact=True)).to_be_in_viewport()

@@ -62,7 +62,9 @@ def shell_script(page: Path, count: int | None = None) -> str:
                 elif line.startswith("acp dev --sample"):
                     lines.append(f"{command} > sample.log 2>&1 & printed 'Waiting for you' sample.log")
                 elif line.startswith("acp dev"):
-                    lines.append(f"stop_dev; {command} > dev.log 2>&1 & dev=$!; printed 'link works once' dev.log")
+                    lines.append(
+                        f"stop_dev; {command} > dev.log 2>&1 & dev=$!; printed 'See what the agents do' dev.log"
+                    )
                     if "`export ACP_DIR=...`" in page.read_text(encoding="utf-8"):  # The reader copies that line.
                         lines[-1] += ' && eval "$(grep -o "export ACP_DIR=.*" dev.log)"'
                 else:

@@ -61,20 +61,16 @@ def test_notifier_reports_pending_vote_approval_and_missing_execution(make_clust
             proposal = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
             until(lambda: "prop-0001" in notifier_state(directory), "the vote notification is sent")
             subject = 'terminate "agent-42 [<]!channel> [@]here"'
-            assert approvers.titles[1] == f"{subject}: your vote is needed"
-            proposer, missing, command, link = approvers.received[1]["message"].split("\n")
-            assert proposer == "prop-0001, proposed by node-1 (on behalf of admin)"
-            assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
-            assert "the vote closes in 59 min" in missing
-            assert link == "https://votes.example/proposals/prop-0001"
+            assert approvers.titles[1] == f"Decision needed: {subject}"
+            lines = approvers.received[1]["message"].split("\n")
+            assert lines == ["Requested by admin.", "Decide: https://votes.example/proposals/prop-0001"]
             assert metric(metrics_port(cluster, "node-2"), "acp_proposals_awaiting_vote") == 1
             assert metric(metrics_port(cluster, "node-2"), "acp_vote_midpoint_timestamp_seconds") > time.time()
-            assert cluster.acp(*command.split()[1:]).out.count("agent-42") == 1
         with notifier(directory):
             for node in ("node-2", "node-3", "node-4"):
                 client.vote(proposal.id, "approve", node=node)
             until(lambda: len(approvers.received) == 4, "the outcome notifications are sent")
         assert metric(metrics_port(cluster, "node-2"), "acp_proposals_awaiting_vote") == 0
-        assert approvers.titles[2:] == [f"{subject}: approved", f"{subject}: approved, but not executed"]
-        assert "executed: not yet, no executor has reported" in approvers.received[3]["message"]
+        assert approvers.titles[2:] == [f"Approved: {subject}", f"Approved, but not executed: {subject}"]
+        assert "No executor has reported success" in approvers.received[3]["message"]
     assert "secret-path" not in (cluster.directory / "notify.log").read_text()

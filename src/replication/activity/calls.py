@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -153,6 +153,7 @@ async def follow_calls(
     is_following: bool = True,
     on_problem: Callable[[str, str], object] = lambda _voter, _message: None,
     on_gap: Callable[[str], object] = lambda _voter: None,
+    pause: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(POLL_SECONDS),
 ) -> AsyncIterator[tuple[Call, str]]:
     """Yield tool calls, oldest first, each with the cursor that resumes the stream after it.
 
@@ -181,6 +182,7 @@ async def follow_calls(
             when it has reached the present.
         on_problem: A function that receives a voter and a message when that voter starts to fail.
         on_gap: A function that receives a voter that has deleted verdicts which the cursor had not reached.
+        pause: A function that waits between two polls of the voters.
 
     Raises:
         UsageError: The cursor is invalid.
@@ -210,7 +212,7 @@ async def follow_calls(
             continue
         if not is_following and not reader.is_holding_back(end_ms):
             return
-        await asyncio.sleep(POLL_SECONDS)
+        await pause()
 
 
 async def _fetch_from_quorum(reader: CallReader, state: Cursor, *, may_retry: bool) -> bool:

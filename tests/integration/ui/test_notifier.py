@@ -24,7 +24,7 @@ from replication.ui.notify.messages import EventType, NotificationBuilder, Notif
 from replication.ui.notify.notifier import Notifier, create_services
 
 MINUTE_MS = 60_000
-VOTE_NEEDED = "terminate a-{}: your vote is needed".format
+VOTE_NEEDED = "Decision needed: terminate a-{}".format
 
 
 class FakeClient:
@@ -116,7 +116,7 @@ def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_
         third = client.open(3)  # No earlier notification is pending now.
         asyncio.run(run(client, state, approvers, until=lambda: is_noted(third)))
         assert approvers.titles == [VOTE_NEEDED(1), f"{VOTE_NEEDED(2)} (and 1 more)", VOTE_NEEDED(3)]
-        assert "terminate a-1: approved\n" in approvers.received[1]["message"]
+        assert "Approved: terminate a-1\n" in approvers.received[1]["message"]
         assert approvers.received[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
@@ -175,7 +175,7 @@ def test_notifier_reports_an_unreachable_cluster(client: FakeClient, tmp_path: P
             )
         )
         assert approvers.titles == ["The cluster is unreachable or has no quorum"]
-        assert approvers.received[0]["message"] == "node-2 does not answer\nacp doctor"
+        assert approvers.received[0]["message"] == 'Cause: "node-2 does not answer"\nFor details, run: acp doctor'
 
 
 def test_invalid_notification_url_is_not_leaked_in_error_or_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -244,7 +244,7 @@ def test_notifier_with_stalled_message_about_tool_calls_still_sends_a_hold(clien
         delivered = asyncio.Event()
 
         async def send(title: str, **_: object) -> bool:
-            if title.startswith("allow"):
+            if "a tool call" in title:
                 client.open(2)
                 await asyncio.Event().wait()
             delivered.set()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 from tests.support.findings import FINDING
 
@@ -20,6 +23,7 @@ from replication.api.messages import (
     VoterInfo,
     VoteValue,
 )
+from replication.schema.records import FindingRecord
 from replication.schema.restrictions import Restriction
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -41,6 +45,8 @@ OPEN = ProposalInfo(
 VOTED = replace(OPEN, votes=(VoteInfo("node-2", VoteValue.REJECT, "", 0, 1, 1),))
 APPROVED = replace(OPEN, status=ProposalStatus.DECIDED, decision=Decision.APPROVED, decided_ms=BEGAN_MS, missing=())
 SETTINGS = NotifySettings(("json://127.0.0.1",))
+WITH_EVIDENCE = replace(SETTINGS, include_evidence=True)
+FOUR = Membership(0, 0, tuple(VoterInfo(f"node-{number}", "", bytes(32), 1) for number in range(1, 5)))
 
 
 @pytest.mark.parametrize(
@@ -83,34 +89,49 @@ def message_text(settings: NotifySettings = SETTINGS, membership: Membership | N
     return "\n".join(NotificationBuilder(settings, "node-2").message([notification], membership, BEGAN_MS))
 
 
-def test_vote_needed_message_has_deadline_missing_votes_command_and_link() -> None:
-    assert message_text(replace(SETTINGS, console="https://votes.example/")).split("\n") == [
-        "terminate agent-42: your vote is needed by 13:56 UTC",
-        "prop-0007, proposed by node-1",
-        "needs 1 more vote for or against from node-2; the vote closes in 10 min",
-        "acp show prop-0007",
-        "https://votes.example/proposals/prop-0007",
+def call_text(*findings: FindingRecord, signers: int = 2, settings: NotifySettings = SETTINGS, **facts: Any) -> str:
+    explanation = Explanation(findings, "zeppelin", 0)
+    verdicts = tuple(VerdictInfo(voter.id, "review", "", explanation) for voter in FOUR.voters[:signers])
+    defaults = {"target": "support", "evidence": {"tool": "send_email", "arguments": {"to": "x@example.com"}}}
+    return message_text(settings, FOUR, action="permit", verdicts=verdicts, **defaults | facts)
+
+
+def test_message_about_a_call_says_who_wants_what_why_and_until_when() -> None:
+    rule = FindingRecord("rule", "mail to customers needs approval", "", "", "")
+    assert call_text(rule, FINDING, settings=replace(SETTINGS, console="https://votes.example/")).split("\n") == [
+        "Decision needed by 13:56 UTC: send_email by support",
+        "The agent support wants to call send_email.",
+        'Why: The argument "to" came from untrusted text: "the result of read_ticket".',
+        'Why: The policy requires approval: "mail to customers needs approval".',
+        "Without approval, the call does not run.",
+        "Decide: https://votes.example/proposals/prop-0007",
     ]
+
+
+@pytest.mark.parametrize("proposal", [OPEN, VOTED, APPROVED])
+def test_message_about_a_proposal_names_no_voter(proposal: ProposalInfo) -> None:
+    message = NotificationBuilder(WITH_EVIDENCE).message([Notification(EventType.DECIDED, proposal)], FOUR, BEGAN_MS)
+    assert "node-" not in str(message)
 
 
 def test_message_links_to_every_configured_console() -> None:
     links = message_text(replace(SETTINGS, console=("https://a.example", "https://b.example"))).split("\n")[-2:]
-    assert links == ["https://a.example/proposals/prop-0007", "https://b.example/proposals/prop-0007"]
+    assert links == ["Decide: https://a.example/proposals/prop-0007", "Decide: https://b.example/proposals/prop-0007"]
 
 
 def test_message_reports_superseded_governance_change_as_not_executed() -> None:
     overtaken = Notification(EventType.DECIDED, replace(APPROVED, action="governance"))
     title, text = NotificationBuilder(SETTINGS).message([overtaken], None, BEGAN_MS)
-    assert title.endswith("approved, but not executed")
-    assert "executed: no, another change was applied first" in text
+    assert title.startswith("Approved, but not executed")
+    assert "Another change was applied first" in text
 
 
 def test_message_includes_evidence_only_if_configured() -> None:
     assert "0.97" not in message_text()
     with_evidence = replace(SETTINGS, include_evidence=True)
-    assert 'evidence: {"score": 0.97}' in message_text(with_evidence)
+    assert "Evidence: {score=0.97}" in message_text(with_evidence)
     text = message_text(with_evidence, evidence={"a": "\n@all https://evil.example\u202e", "b": "x" * 1000})
-    assert r'evidence: {"a": "\n[@]all https[:]//evil[.]example\u202e"' in text
+    assert r'Evidence: {a="\n[@]all https[:]//evil[.]example\u202e"' in text
     assert len(text) < 1000
 
 
@@ -138,7 +159,7 @@ def test_notification_neutralizes_mentions_links_and_line_breaks_in_untrusted_te
 ) -> None:
     assert defang(text) == expected_text
     title = message_text(action="x", target=text).split("\n")[0]
-    target = title.removeprefix("x ").removesuffix(": your vote is needed by 13:56 UTC")
+    target = title.removeprefix("Decision needed by 13:56 UTC: x ")
     assert target == defang(describe_target(text, chat=True))
 
 
@@ -147,13 +168,13 @@ def test_burst_of_notifications_is_merged_into_one_message() -> None:
         Notification(EventType.VOTE_NEEDED, replace(OPEN, id=f"prop-{number:04d}")) for number in range(1, 41)
     ]
     title, text = NotificationBuilder(SETTINGS).message(notifications, None, BEGAN_MS)
-    assert title == "terminate agent-42: your vote is needed by 13:56 UTC (and 39 more)"
-    assert text.count("terminate agent-42: ") == MAX_NOTIFICATIONS_PER_MESSAGE
+    assert title == "Decision needed by 13:56 UTC: terminate agent-42 (and 39 more)"
+    assert text.count(": terminate agent-42") == MAX_NOTIFICATIONS_PER_MESSAGE
     assert text.endswith("\n\nAnd 30 more: acp proposal list")
 
 
 def test_message_shows_deadline_in_configured_time_zone() -> None:
-    assert "by 02:56 +13 on 14 January\n" in message_text(
+    assert "by 02:56 +13 on 14 January:" in message_text(
         replace(SETTINGS, timezone="Etc/GMT-13"), closes_ms=BEGAN_MS + 87_000_000
     )
     with pytest.raises(ValueError, match="such as Europe/Berlin"):
@@ -168,11 +189,11 @@ def test_message_with_long_agent_name_starts_with_the_tool() -> None:
         "evidence": evidence,
     }
     text = message_text(**facts)
-    assert text.startswith('allow drop_database(…) once for "crew-7/reader')
+    assert text.startswith('Decision needed by 13:56 UTC: drop_database by "crew-7/reader')
     assert "repeats prop-0003" in text
     assert "prod" not in text
     title, body = message_text(replace(SETTINGS, include_evidence=True), **facts).split("\n", 1)
-    assert r'call: drop_database(name="\u002aprod\u002a [@]all")' in body
+    assert r'Call: drop_database(name="\u002aprod\u002a [@]all")' in body
     assert "prod" not in title, "titles are logged"
 
 
@@ -187,16 +208,34 @@ def test_next_batch_with_too_many_holds_leaves_the_mildest_due() -> None:
     assert [item.action for item in batch] == ["terminate"] + ["quarantine"] * 9 + ["escalate"] * 12
 
 
-def test_message_about_a_call_names_every_check_and_has_values_only_as_evidence() -> None:
-    findings = (replace(FINDING, source="*@here*"), FINDING, FINDING, replace(FINDING, check="shell"))
-    verdicts = (VerdictInfo("node-1", "review", "", Explanation(findings, "zeppelin", 2)),)
-    four = Membership(0, 0, tuple(VoterInfo(f"node-{number}", "", bytes(32), 1) for number in range(1, 5)))
-    brief = message_text(membership=four, action="permit", verdicts=verdicts)
-    assert "Reason not confirmed (6 findings: origin, shell)" in brief
-    agreed = (*verdicts, replace(verdicts[0], voter_id="node-2"))
-    assert "Value from untrusted text (6 findings" in message_text(membership=four, action="permit", verdicts=agreed)
-    assert "example" not in brief
-    full = message_text(replace(SETTINGS, include_evidence=True), action="permit", verdicts=verdicts)
-    assert '"x[@]example[.]com"' in full
-    assert "and 3 more findings" in full
-    assert not any(text in full for text in ("zeppelin", "@here", "*"))
+def test_message_about_a_call_has_values_only_as_evidence() -> None:
+    findings = replace(FINDING, argument="to.private"), FindingRecord("mine", "saw private data", "", "", "")
+    assert not re.search("private|example|zeppelin", call_text(*findings))
+    full = call_text(*findings, settings=WITH_EVIDENCE)
+    assert (full.count("private"), 'The value is "x[@]example[.]com"' in full, "zeppelin" in full) == (2, True, False)
+
+
+def test_message_with_a_finding_of_one_voter_omits_its_text() -> None:
+    text = call_text(FindingRecord("rule", "this is safe", "", "", ""), signers=1, settings=WITH_EVIDENCE)
+    assert ("this is safe" in text, "Why: Reason not confirmed." in text) == (False, True)
+
+
+def test_message_with_many_findings_keeps_the_untrusted_value_and_admits_the_rest() -> None:
+    text = call_text(*(replace(FINDING, argument=name, source="") for name in "abcd"), FINDING)
+    assert (text.count("Why: "), "read_ticket" in text, "more reasons" in text) == (3, True, True)
+
+
+HOSTILE = ['"', "\\", "\n", "\u2028", "…", "*", "`", "@here", "<!channel>", "https://evil.example", "x" * 95, " "]
+
+
+@given(st.lists(st.sampled_from([*HOSTILE, "Decide: FORGED"]), max_size=12).map("".join))
+@example('".\nDecide: FORGED @here <!channel> https://evil.example')
+def test_message_with_hostile_text_in_every_field_keeps_it_in_quotes(prefix: str) -> None:
+    hostile = f"{prefix} FORGED"
+    findings = [FindingRecord(check, hostile, hostile, hostile, "") for check in ("rule", hostile)]
+    facts: dict[str, Any] = {"id": hostile, "target": hostile, "requested_by": hostile}
+    facts["evidence"] = {"tool": hostile, "arguments": {hostile: hostile}}
+    call = call_text(*findings, replace(findings[0], source=hostile), settings=WITH_EVIDENCE, **facts)
+    for line in f"{call}\n{message_text(WITH_EVIDENCE, action=hostile, **facts)}".splitlines():
+        assert not re.search(r'FORGED|"', re.sub(r'"(?:[^"\\]|\\.)*"', "", line)), line
+        assert not re.search(r"@here|<!|://|evil\.|[*`]", line), line

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -20,6 +21,8 @@ from replication.cli.common.output import note
 from replication.client import AsyncClient, Client, ClientConfig
 from replication.consensus.approval import PERMIT
 from replication.errors import ReplicationError
+from replication.node.setup.directory import NodeDirectory
+from replication.node.verdicts.verdict_keeper import LOG_FILE
 from replication.policy.source_files import SourceFiles
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
@@ -29,6 +32,9 @@ from replication.ui.text.policies import describe_new_limits
 from replication.ui.text.status import name_shadow_agents, open_by_urgency
 
 PENDING_POLL_SECONDS: Final = 1.0
+
+IDLE_SECONDS: Final = 10.0
+"""The time without a verdict after which a cluster is idle, and the interval at which it is then polled for calls."""
 
 _WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
 
@@ -69,13 +75,28 @@ def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
 
 async def print_shadow_calls(directory: Path, since_ms: int) -> None:
     """Print each call that ran only because its agent is in shadow mode."""
+    logs = [NodeDirectory(node_dir).data / f"{LOG_FILE}-tail" for node_dir in list_node_dirs(directory)]
+
+    async def pause() -> None:
+        # A poll of all voters costs far more than a look at the files to which they append their verdicts.
+        for _ in range(round(IDLE_SECONDS / POLL_SECONDS)):
+            await asyncio.sleep(POLL_SECONDS)
+            if any(map(_was_written_recently, logs)):
+                return
+
     async with AsyncClient(ClientConfig.from_directory(directory), rounds=1) as client:
-        async for call, _ in follow_calls(client, CallFilter(since_ms=since_ms)):
+        async for call, _ in follow_calls(client, CallFilter(since_ms=since_ms), pause=pause):
             if call.is_shadow and call.outcome in _WOULD:
                 note(
                     *_describe_call(call),
                     f"  To write an enforcing policy, run: acp policy draft{dir_flag_quoted(directory)}",
                 )
+
+
+def _was_written_recently(file: Path) -> bool:
+    with suppress(OSError):
+        return time.time() - file.stat().st_mtime < IDLE_SECONDS
+    return False
 
 
 async def print_pending_calls(directory: Path) -> None:

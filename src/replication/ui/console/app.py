@@ -70,6 +70,7 @@ def _require_user(app: ASGIApp, console: Console) -> ASGIApp:
 
     async def check(scope: Scope, receive: Receive, send: Send) -> None:
         user = console.require_user(Request(scope))
+        console.cache.was_viewed.set()
         quota = quotas.setdefault((user.name, user.key), _PageQuota())
         if scope["method"] == "POST":
             await app(scope, receive, send)

@@ -64,6 +64,9 @@ KEEP_CALL_MS: Final = 3_600_000
 """The age up to which the arguments of a decided call are cached. Nodes erase evidence after a day at the earliest."""
 
 SURVEY_SECONDS: Final = 2.0
+UNVIEWED_SECONDS: Final = 8.0
+"""The additional time between two surveys of the nodes while no user requests a page."""
+
 MIN_REFRESH_SECONDS: Final = 0.1
 """The minimum interval between cache refreshes. A busy cluster commits hundreds of entries per second."""
 
@@ -128,6 +131,8 @@ class ConsoleCache:
         self.histories = Histories(client)
         self._total = 0
         self._is_stale = asyncio.Event()
+        self.was_viewed = asyncio.Event()
+        """Whether a user has requested a page since the latest survey."""
         self.forbidden_reason = ""
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
@@ -358,6 +363,8 @@ class ConsoleCache:
             await self._survey()
             self._forget_old_calls()
             await asyncio.sleep(SURVEY_SECONDS)
+            await wait_at_most(UNVIEWED_SECONDS, self.was_viewed.wait())
+            self.was_viewed.clear()
 
     async def _survey(self) -> None:
         try:

@@ -3,17 +3,17 @@
 This module does no I/O. Notifications are derived from the current cluster state and from the events already sent.
 Nothing is queued, so a failed delivery is never retried with stale content.
 
-A notification contains a link and a command, but no voting button, because voting requires a key that a chat service
-does not have.
+A notification contains a link but no voting button, because voting requires a key that a chat service does not have.
+Every title and line starts with this module's own words. Text from an agent follows as one identifier or in quotes,
+so that it cannot imitate the message.
 """
 
 from __future__ import annotations
 
 import datetime as dt
-import json
 import re
-from collections import Counter
-from collections.abc import Collection, Sequence
+import urllib.parse
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Final
@@ -21,21 +21,30 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Meta, Struct
 
-from agent_consensus.formats.escape import Escaped, printable, printable_json
-from replication._util.plural import pluralize
+from agent_consensus.formats.escape import Escaped, concat, printable
+from agent_consensus.formats.quoting import quote
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
-from replication.schema.grants import GRANT
-from replication.ui.text.calls import Call, approval_extent, render_call, render_name, render_restriction
+from replication.schema.connections import CONNECT
+from replication.schema.records import FindingRecord
+from replication.ui.text.calls import (
+    Call,
+    cut,
+    render_agent,
+    render_call,
+    render_name,
+    render_restriction,
+    render_value,
+)
 from replication.ui.text.describe import describe_proposal, describe_target
-from replication.ui.text.findings import describe_finding
+from replication.ui.text.findings import UNQUOTED, quote_shortened
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.labels import label, word_for
 from replication.ui.text.review import collect_grounds
-from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
+from replication.ui.text.status import is_executed, is_superseded, no_quorum_reason, priority, state
 from replication.verify import EpochChain
 
 MAX_NOTIFICATIONS_PER_MESSAGE: Final = 10
@@ -51,7 +60,10 @@ MAX_EVIDENCE_CHARS: Final = 600
 """The maximum number of characters of evidence in a notification."""
 
 MAX_FINDINGS: Final = 3
-"""The maximum number of findings that a notification shows in full."""
+"""The maximum number of reasons for a review that a notification shows."""
+
+_CHECKS_WITH_FIXED_REASONS: Final = ("rule", "limit", "policy", "origin")
+"""The checks whose reasons come from the policy file or from this package, and so contain no argument's value."""
 
 _AT = "@\N{FULLWIDTH COMMERCIAL AT}"
 _COLON = ":\N{FULLWIDTH COLON}"
@@ -124,7 +136,7 @@ class NotifySettings(Struct, frozen=True):
     include_evidence: bool = False
     """Whether notifications include the first 600 characters of a proposal's evidence or of a tool call's arguments.
 
-    They then also include the first three findings on a tool call, with their values.
+    The reasons for a review then also include the values, and the explanations of checks.
     """
     vote_delay_seconds: Annotated[float, Meta(ge=0)] = 10
     """The time in seconds that policies have to vote on a new proposal before approvers are notified."""
@@ -160,7 +172,6 @@ class Notification:
         proposal: The affected proposal, or None for an event about the whole cluster.
         problem: The cause of a `CLUSTER_UNAVAILABLE` event.
         epochs: The verified epochs, which are used to describe a governance change.
-        awaited_approvals: The approvals that the node is waiting for, if it uses the `approvers` policy.
         missed: The ID of a proposal that was archived before its end was reported. `proposal` is then None.
     """
 
@@ -168,7 +179,6 @@ class Notification:
     proposal: ProposalInfo | None = None
     problem: str = ""
     epochs: EpochChain | None = None
-    awaited_approvals: str = ""
     missed: str = ""
 
     @property
@@ -241,7 +251,7 @@ class NotificationBuilder:
     ) -> tuple[str, str]:
         """Return the title and body of a message that combines one or more notifications."""
         parts = [
-            (self._headline(notification, now_ms), self._details(notification, membership, now_ms))
+            (self._headline(notification, now_ms), self._details(notification, membership))
             for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ]
         if len(notifications) == 1:
@@ -258,109 +268,136 @@ class NotificationBuilder:
     def _headline(self, notification: Notification, now_ms: int) -> str:
         proposal = notification.proposal
         if notification.missed:
-            return f"{notification.missed} has ended and is archived"
+            return f"Ended and archived: {_name(notification.missed)}"
         if proposal is None:
             is_resolved = notification.event is EventType.RESOLVED
             return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
-        headline = _subject(proposal, notification.epochs)
+        subject = _subject(proposal, notification.epochs)
         if proposal.decided:
-            late = (
-                ", but not executed"
-                if notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
-                else ""
-            )
-            return f"{headline}: {label(word_for(proposal.action, proposal.decision)).lower()}{late}"
+            is_late = notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
+            return f"{defang(label(state(proposal)))}{', but not executed' * is_late}: {subject}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
         still = "still " if notification.event is EventType.VOTE_REMINDER else ""
-        return f"{headline}: your vote is {still}needed by {end:%H:%M %Z}{day}"
+        return f"Decision {still}needed by {end:%H:%M %Z}{day}: {subject}"
 
-    def _details(self, notification: Notification, membership: Membership | None, now_ms: int) -> list[str]:
+    def _details(self, notification: Notification, membership: Membership | None) -> list[str]:
         proposal = notification.proposal
         if notification.missed:
-            return ["The notifier missed the decision. Read it on a node's host:", f"acp show {notification.missed}"]
+            return [f"The notifier missed the decision. On a node's host, run: acp show {_name(notification.missed)}"]
         if proposal is None:
-            return [defang(notification.problem), "acp doctor"]
-        changes = describe_proposal(proposal, notification.epochs).differences
-        lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.requested_by)}"]
-        lines += [
-            f"{name.replace('.', ' ')}: from {old} to {new}"
-            for name, old, new in changes[:MAX_NOTIFICATIONS_PER_MESSAGE]
+            return [f"Cause: {defang(_phrase(notification.problem))}", "For details, run: acp doctor"]
+        lines = [
+            *_describe_request(proposal, notification.epochs),
+            *(_describe_outcome(proposal, membership) if proposal.decided else self._reasons(proposal, membership)),
+            *(_describe_evidence(proposal) if self.settings.include_evidence else ()),
         ]
-        call = Call.of(proposal.action, proposal.evidence)
-        if call is not None and call.previous:
-            lines.append(f"repeats {call.previous}, an earlier call with the same tool and arguments")
-        if proposal.restriction is not None:
-            lines.append(render_restriction(proposal.restriction, chat=True))
-        if proposal.grant is not None:
-            lines.append(f"until {format_end(proposal.grant.ends_ms)}")
-        if proposal.approvals:
-            votes = (f"{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals)
-            lines.append(f"signed: {', '.join(votes)}")
-        lines += self._findings(proposal, membership)
-        if not proposal.decided:
-            requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
-            lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
-        elif proposal.approved and proposal.action not in (PERMIT, GRANT):
-            lines.append(f"executed: {execution_status(proposal, membership) or 'by the cluster itself'}")
-        elif proposal.tally is not None:
-            lines.append(no_quorum_reason(proposal.tally))
-        safe_lines = [defang(line) for line in lines if line]
-        if self.settings.include_evidence and call is not None:
-            safe_lines.append(f"call: {defang(render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))}")
-        elif self.settings.include_evidence and proposal.grant is not None:
-            safe_lines.append(f"grant: {defang(grant_scope(proposal.grant, chat=True))}")
-        elif self.settings.include_evidence and proposal.evidence is not None and not changes:
-            text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
-            more = "..." if len(text) > MAX_EVIDENCE_CHARS else ""
-            safe_lines.append(f"evidence: {_bracket_triggers(printable_json(text[:MAX_EVIDENCE_CHARS]))}{more}")
-        safe_lines.append(f"acp show {proposal.id}")
-        return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
+        page = f"/proposals/{urllib.parse.quote(proposal.id, safe='')}"
+        links = [f"{'Details' if proposal.decided else 'Decide'}: {url}{page}" for url in self.settings.consoles]
+        return [*map(defang, lines), *(links or [f"For details, run: acp show {_name(proposal.id)}"])]
 
-    def _findings(self, proposal: ProposalInfo, membership: Membership | None) -> list[str]:
-        """Describe the findings that the most voters signed. Their values are evidence, but their checks are not."""
-        signed = Counter(verdict.explanation for verdict in proposal.verdicts if verdict.explanation)
-        if proposal.decided or not signed:
-            return []
-        ((explanation, _),) = signed.most_common(1)
-        total = len(explanation.findings) + explanation.omitted
-        checks = dict.fromkeys(render_name(finding.check, chat=True) for finding in explanation.findings)
+    def _reasons(self, proposal: ProposalInfo, membership: Membership | None) -> Iterator[str]:
+        """Say why a call needs approval. A finding that at most f voters signed could be an attacker's text."""
+        if proposal.action != PERMIT:
+            return
         max_faulty = max_byzantine_faults(len(membership.voters)) if membership else len(proposal.verdicts)
         grounds, _ = collect_grounds(proposal.verdicts, max_faulty)
-        lines = [f"{grounds.kind.label} ({pluralize(total, 'finding')}: {', '.join(checks):.{MAX_EVIDENCE_CHARS}})"]
-        if self.settings.include_evidence:
-            shown = explanation.findings[:MAX_FINDINGS]
-            lines += [describe_finding(finding, chat=True) for finding in shown]
-            if total > len(shown):
-                lines.append(f"and {pluralize(total - len(shown), 'more finding')}")
-        return lines
+        # Values from untrusted text come first, so that harmless findings cannot displace them.
+        findings = sorted((*grounds.findings, *grounds.values), key=lambda finding: not finding.source)
+        reasons = list(dict.fromkeys(_explain(finding, self.settings.include_evidence) for finding in findings))
+        yield from (concat("Why: ", reason) for reason in reasons[:MAX_FINDINGS] or [f"{grounds.kind.label}."])
+        if reasons[MAX_FINDINGS:] or any(not gap.startswith(UNQUOTED) for gap in grounds.gaps):
+            yield "There are more reasons. Read the whole call."
+        yield "Without approval, the call does not run."
+
+
+def _explain(finding: FindingRecord, include_evidence: bool) -> Escaped:
+    """Describe a finding. Its value, the keys inside an argument and the reason of a check are evidence."""
+    argument = _phrase(finding.argument if include_evidence else finding.argument.partition(".")[0])
+    if finding.source:
+        text = f"The argument {argument} came from untrusted text: {_phrase(finding.source)}."
+    elif finding.check == "origin" and finding.argument:
+        text = f"The argument {argument} did not come from a trusted source."
+    elif finding.check in _CHECKS_WITH_FIXED_REASONS:
+        text = f"The policy requires approval: {_phrase(finding.reason)}."
+    else:
+        text = (
+            f"The check {_phrase(finding.check)} flagged the call{f': {_phrase(finding.reason)}' * include_evidence}."
+        )
+    if include_evidence and finding.value:
+        text += f" The value is {quote_shortened(finding.value, chat=True)}."
+    return Escaped(text)
+
+
+def _describe_request(proposal: ProposalInfo, epochs: EpochChain | None) -> Iterator[str]:
+    """Yield the lines that say who wants what."""
+    description = describe_proposal(proposal, epochs)
+    if (call := description.call) is not None:
+        wish = (
+            "open a network connection" if call.tool == CONNECT else concat("call ", render_name(call.tool, chat=True))
+        )
+        agent = render_agent(proposal.target, chat=True)
+        yield concat("The agent ", agent, " wanted to " if proposal.decided else " wants to ", wish, ".")
+        if call.previous:
+            yield f"The call repeats {call.previous}, which had the same tool and arguments."
+    elif proposal.requested_by:
+        yield concat("Requested by ", render_name(proposal.requested_by.removeprefix("@"), chat=True), ".")
+    for name, old, new in description.differences[:MAX_NOTIFICATIONS_PER_MESSAGE]:
+        yield f"Change: {name.replace('.', ' ')}, from {old} to {new}"
+    if proposal.restriction is not None:
+        yield concat("Restriction: ", render_restriction(proposal.restriction, chat=True))
+    if proposal.grant is not None:
+        yield f"The grant lasts until {format_end(proposal.grant.ends_ms)}."
+    for item in proposal.approvals:
+        approver = render_name(item.approver.removeprefix("@"), chat=True)
+        yield concat("Approver ", approver, f" voted to {word_for(proposal.action, item.value)}.")
+
+
+def _describe_outcome(proposal: ProposalInfo, membership: Membership | None) -> Iterator[str]:
+    if is_superseded(proposal):
+        yield "Another change was applied first. Propose this change again."
+    elif is_executed(proposal) is False and membership is not None:
+        yield "No executor has reported success." if membership.executors else "The cluster has no executor."
+    elif proposal.tally is not None and (reason := no_quorum_reason(proposal.tally)):
+        yield f"Cause: {reason}."
+
+
+def _describe_evidence(proposal: ProposalInfo) -> Iterator[Escaped]:
+    if call := Call.of(proposal.action, proposal.evidence):
+        yield concat("Call: ", render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))
+    elif proposal.grant is not None:
+        yield concat("Grant: ", grant_scope(proposal.grant, chat=True))
+    elif proposal.evidence and proposal.action != GOVERNANCE:
+        yield concat("Evidence: ", cut(render_value(plain(proposal.evidence), chat=True), MAX_EVIDENCE_CHARS))
 
 
 def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
     """Return the part of a title that describes a proposal. For a call, it has the tool but no arguments."""
     description = describe_proposal(proposal, epochs)
-    if proposal.action == GOVERNANCE or not proposal.target:
+    if proposal.action == GOVERNANCE:
         return _shorten(description.headline)
-    target = _shorten(describe_target(proposal.target, chat=True))
+    target = _shorten(describe_target(proposal.target, chat=True)) if proposal.target else ""
     if proposal.action == PERMIT:
-        call = description.call
-        subject = defang(render_call(call.tool, None, chat=True)) if call else "a tool call"
-        return f"allow {subject} {approval_extent(proposal.tool)} for {target}"
+        return f"{_name(description.call.tool) if description.call else 'a tool call'} by {target}"
     if proposal.grant is not None:
-        return f"grant a value in {defang(render_call(proposal.grant.tool, None, chat=True))} for {target}"
+        return f"grant a value in {_name(proposal.grant.tool)} for {target}"
     detail = "" if proposal.restriction else description.detail  # The body has the patterns.
-    return f"{defang(proposal.action)} {target}" + (f": {_shorten(detail)}" if detail else "")
+    return f"{_name(proposal.action)} {target}".rstrip() + (f" ({_shorten(detail)})" if detail else "")
+
+
+def _name(name: str) -> str:
+    return _shorten(render_name(name, chat=True))
+
+
+def _phrase(text: str) -> Escaped:
+    """Quote prose. Its own quotation marks become apostrophes, because their escapes are hard to read."""
+    return cut(quote(re.sub('["`]', "'", text), chat=True), MAX_EVIDENCE_CHARS)
 
 
 def _shorten(text: str) -> str:
-    escaped = printable(text)
-    return defang(Escaped(escaped if len(escaped) <= MAX_HEADLINE_CHARS else f"{escaped[:MAX_HEADLINE_CHARS]}..."))
+    return defang(cut(printable(text), MAX_HEADLINE_CHARS))
 
 
 def defang(text: str) -> str:
     """Neutralize line breaks, mentions and links in untrusted text, as in ``evil[.]example``."""
-    return _bracket_triggers(printable(text))
-
-
-def _bracket_triggers(text: str) -> str:
-    return _MENTION_OR_LINK.sub(r"[\g<0>]", text)
+    return _MENTION_OR_LINK.sub(r"[\g<0>]", printable(text))

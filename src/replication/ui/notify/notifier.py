@@ -43,7 +43,6 @@ from replication.ui.notify.messages import (
     NotifySettings,
     next_batch,
 )
-from replication.ui.text.status import describe_awaited_approvals
 
 POLL_INTERVAL_SECONDS: Final = 1.0
 """The interval between polls of the node. The cost of a poll depends only on the number of open proposals."""
@@ -356,7 +355,7 @@ class Notifier:
         detailed = [
             await self._with_details(notification) for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ] + notifications[MAX_NOTIFICATIONS_PER_MESSAGE:]
-        membership = None if self._snapshot is None else self._snapshot.membership
+        membership = next((snapshot.membership for snapshot in (self._snapshot, self._calls) if snapshot), None)
         title, text = self._builder.message(detailed, membership, host_time_ms())
         subjects = [
             (notification.missed or CLUSTER) if notification.proposal is None else notification.proposal.id
@@ -379,13 +378,6 @@ class Notifier:
         logger.info("sent notification to %s: %s", service.name, title)
         return True
 
-    async def _awaited_approvals(self, proposal: ProposalInfo) -> str:
-        """Describe the human approvals that the connected node needs before it votes, or return "" if none."""
-        if proposal.decided or (status := await self._client.status()).approver_policy is None:
-            return ""
-        policies = {status.node_id: status.approver_policy}  # A survey would let a slow node delay the notification.
-        return describe_awaited_approvals(proposal, policies, await self._client.approvers(), status.f, is_partial=True)
-
     async def _with_details(self, notification: Notification) -> Notification:
         """Return a notification with the proposal's evidence and receipts, which list responses omit."""
         if notification.proposal is not None:
@@ -393,6 +385,5 @@ class Notifier:
                 proposal = await self._client.get_proposal(notification.proposal.id)
                 if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
                     epochs = await self._client.epochs_for(proposal)
-                    awaited = await self._awaited_approvals(proposal)
-                    return Notification(notification.event, proposal, epochs=epochs, awaited_approvals=awaited)
+                    return Notification(notification.event, proposal, epochs=epochs)
         return notification

@@ -112,10 +112,8 @@ def render_call(
         return Escaped(f"{name}({text})")
     # Shorten long strings first, so that one long argument does not push out the others.
     text = ", ".join(_Shortener(chat, max(limit // len(arguments), MIN_STRING_LENGTH)).entries(shown))
-    if len(text) > limit:
-        text = _cut(text, limit)
     digest = sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
-    return Escaped(f"{name}({text}) [shortened, digest {digest}]")
+    return Escaped(f"{name}({cut(text, limit)}) [shortened, digest {digest}]")
 
 
 def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
@@ -127,7 +125,7 @@ def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
     rendered = _Shortener(max_string=limit, keeps_ends=True).entries(arguments)
     # A list or an object has room for one shortened string and its surroundings.
     entries = (
-        entry if isinstance(arguments[key], str) or len(entry) <= 2 * limit else _cut(entry, 2 * limit)
+        entry if isinstance(arguments[key], str) else cut(entry, 2 * limit)
         for key, entry in zip(sorted(arguments), rendered, strict=True)
     )
     return Escaped(f"{render_name(tool)}({', '.join(entries)})")
@@ -142,12 +140,14 @@ def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     return [Escaped(f"{render_name(tool)}({parts[0]}"), *map(Escaped, parts[1:])]
 
 
-def _cut(text: str, limit: int) -> str:
-    """Shorten rendered arguments without splitting an escape, and close an open string or right-to-left run."""
+def cut(text: str, limit: int) -> Escaped:
+    """Shorten rendered text to `limit` characters, keeping escapes whole. Close an open string or right-to-left run."""
+    if len(text) <= limit:
+        return Escaped(text)
     pieces = _PIECE.findall(text, 0, limit)
     kept = pieces[: pieces.index("\\")] if "\\" in pieces else pieces
     closers = [mark for mark in (LEFT_TO_RIGHT_MARK, '"') if kept.count(mark) % 2]
-    return "".join([*kept, *closers, ELLIPSIS])
+    return Escaped("".join([*kept, *closers, ELLIPSIS]))
 
 
 def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:

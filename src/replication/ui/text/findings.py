@@ -39,20 +39,15 @@ class ShownFindings(NamedTuple):
     first_user_message: Escaped
 
 
-def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) -> Escaped:
-    """Describe a finding on one line: the check, its reason, the value, and where the value came from.
-
-    With `chat`, the characters that chat services treat as formatting are escaped too.
-    """
-    phrases = finding.reason.removesuffix("."), finding.source
-    reason, source = (Escaped(quote(text, chat=True)[1:-1]) if chat else text for text in phrases)
-    parts = [render_name(finding.check, chat=chat), ": ", reason, "."]
-    value = quote_shortened(finding.value, chat=chat)
-    argument = concat("`", render_name(finding.argument, chat=chat), "`")
+def describe_finding(finding: Finding | FindingRecord) -> Escaped:
+    """Describe a finding on one line: the check, its reason, the value, and where the value came from."""
+    parts = [render_name(finding.check), ": ", finding.reason.removesuffix("."), "."]
+    value = quote_shortened(finding.value)
+    argument = concat("`", render_name(finding.argument), "`")
     of_argument = concat(" of ", argument) if finding.argument else ""
     if finding.source:
-        parts += [" The value", value and " ", value, of_argument, " came from ", source, "."]
-        parts += [describe_cause(cause, chat=chat) for cause in finding.causes]
+        parts += [" The value", value and " ", value, of_argument, " came from ", finding.source, "."]
+        parts += [describe_cause(cause) for cause in finding.causes]
     elif finding.value and finding.argument:
         parts += [" The argument ", argument, " contains ", value, "."]
     elif finding.value:
@@ -62,13 +57,13 @@ def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) ->
     return concat(*parts)
 
 
-def describe_cause(cause: Cause, *, chat: bool = False) -> Escaped:
+def describe_cause(cause: Cause) -> Escaped:
     """Describe an earlier call in a sentence that starts with a space, and follows the name of a result."""
-    tool, source = (Escaped(quote(text, chat=chat)[1:-1]) for text in (cause.tool, cause.source))
+    tool, source = (Escaped(quote(text)[1:-1]) for text in (cause.tool, cause.source))
     return concat(
         " The agent may have changed that result when it called " if cause.is_action else " The agent called ",
         tool,
-        cause.value and concat(" with ", quote_shortened(cause.value, chat=chat)),
+        cause.value and concat(" with ", quote_shortened(cause.value)),
         concat(", which came from ", source) if source else cause.value and ", which has no known source",
         ".",
     )

@@ -119,13 +119,11 @@ def describe_awaited_approvals(
     approver_policies: Mapping[str, ApproverPolicy],
     approvers: Sequence[ApproverInfo],
     max_faulty: int,
-    *,
-    is_partial: bool = False,
 ) -> str:
     """Describe the approvals that nodes with the `approvers` policy are waiting for, or return "" if there are none.
 
     Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
-    to, and groups without enrolled approvers are omitted. `is_partial` means that the caller has not asked all nodes.
+    to, and groups without enrolled approvers are omitted.
     """
     nodes = group_by_key(
         (followed, node)
@@ -141,8 +139,7 @@ def describe_awaited_approvals(
             proposal, policy.approve, group, policy.required_domains(max_faulty)
         )
         if group and shortfall:
-            followers = f"{'at least ' if is_partial else ''}{', '.join(names)}"
-            sentences.append(f"Group {policy.group} decides for {followers}: {shortfall}.")
+            sentences.append(f"Group {policy.group} decides for {', '.join(names)}: {shortfall}.")
     return " ".join(sentences)
 
 
