@@ -57,7 +57,7 @@ class PendingCall(Struct, frozen=True, kw_only=True):
     proposal_id: str
     """The ID for `acp approve`, or an empty string until the voters have received the call."""
     url: str
-    """The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`."""
+    """The call's page in the console, or empty. It needs a proposal ID, and `acp dev` or `acp sidecar --console`."""
     needs_confirmation: bool = False
     """Whether the call waits for your user instead of approvers. Pass the user's answer to `confirm` or `withdraw`."""
     text: str = ""

@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 from tests.docs.pages import DOCS, ROOT, code_blocks, code_spans
+from tests.docs.test_tutorials import matches
 from tests.support.dev_cluster import until
 from tests.support.guides import Guide, terminal
+from tests.support.webhooks import webhook
 
-from agent_consensus import protocol
+from agent_consensus import PermitClient, protocol
+from replication._util.addresses import pick_free_ports
 from replication.sidecar.native import ROUTES, Status
 
 HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
@@ -66,3 +69,22 @@ def test_approvers_guide_refunds_only_after_both_leads_approve(tmp_path: Path) -
                 with terminal(tmp_path, f"{approve} {call.id}", ACP_DIR=str(dev.directory)) as lead:
                     lead.finish()
             agent.finish(*guide.outputs)
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_notifier_guide_sends_the_documented_message_with_the_link_of_the_pending_call(tmp_path: Path) -> None:
+    port = str(pick_free_ports(1)[0])
+    with webhook() as channel:
+        local = {"8080": port, "slack://TOKEN-A/TOKEN-B/TOKEN-C/#approvals": channel.url}
+        guide = Guide("operate/approvers.md", "Send notifications", local)
+        with (
+            guide.cluster(tmp_path) as dev,
+            terminal(tmp_path, *guide.commands) as notifier,
+            terminal(tmp_path, "acp dev --sample"),
+        ):
+            notifier.wait_for("sent notification")
+            text = "{title}\n{message}".format_map(channel.received[0])
+            assert matches(guide.outputs[0].replace("8080", port), text), text
+            (call,) = PermitClient(dev.started["sidecar"]).pending_calls("sample-support")
+            assert call.url == text.split()[-1]

@@ -33,7 +33,7 @@ export interface PendingCall {
   readonly deadline: Date;
   /** The ID for `acp approve`, or an empty string until the voters have received the call. */
   readonly proposalId: string;
-  /** The call's page in the console. It is empty without a proposal ID, and without `acp sidecar --console`. */
+  /** The call's page in the console, or empty. It needs a proposal ID, and `acp dev` or `acp sidecar --console`. */
   readonly url: string;
   /** Whether the call waits for your user instead of approvers. Pass the user's answer to `confirm` or `withdraw`. */
   readonly needsConfirmation: boolean;

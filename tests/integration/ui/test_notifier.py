@@ -133,7 +133,7 @@ def test_notifier_with_archived_proposal_reports_it_and_continues(
         noted = state.read_text() if state.exists() else ""
         if first in noted and client.proposals.pop(first, None) is not None:
             client.open(2, action)
-        return "prop-0002" in noted and f"{first} has ended and is archived" in str(approvers.received)
+        return "prop-0002" in noted and f"Ended and archived: {first}" in str(approvers.received)
 
     with webhook() as approvers:
         asyncio.run(run(client, state, approvers, until=advance))
