@@ -104,8 +104,22 @@ def test_release_form_spares_a_hold_that_was_approved_meanwhile(page: Page, dev:
     newer = place_hold(dev, "restrict", "racing-bot")
     expect(page.locator("#holds")).to_contain_text(newer)
     expect(page.locator("#release li")).to_have_text([f"quarantine {shown}"])
-    dev.decide(submit(page))
+    page.get_by_role("button", name="Yes, release").click()
     dev.wait_for_status("racing-bot", "restricted")
+
+
+@pytest.mark.parametrize(
+    ("button", "status"), [("Yes, release", "active"), ("Yes, release, but keep the newer restrictions", "restricted")]
+)
+def test_release_takes_two_clicks(page: Page, dev: Office, button: str, status: str) -> None:
+    name = f"soon-{status}"
+    place_hold(dev, "quarantine", name)
+    place_hold(dev, "restrict", name)
+    page.goto(f"{dev.url}/agent?name={name}")
+    page.get_by_text("Release", exact=True).click()
+    page.get_by_role("button", name=button, exact=True).click()
+    expect(page.locator("#standing .result")).to_contain_text(status.capitalize())
+    dev.wait_for_status(name, status)
 
 
 def test_form_submitted_twice_creates_one_proposal(page: Page, dev: Office) -> None:
@@ -150,6 +164,6 @@ def test_hostile_name_and_reason_are_shown_as_text(page: Page, dev: Office, chec
     expect(page.locator("#holds")).to_contain_text(r"<script>alert(1)</script>\u202e")
     page.locator("#release summary").click()
     check_page(page)
-    page.get_by_label("End all of its holds").check()
     page.locator("#release").get_by_label("Reason").fill("The test is over.")
-    assert dev.decide(submit(page)).target == name
+    page.get_by_role("button", name="Yes, release", exact=True).click()
+    expect(page.locator("#standing .result")).to_contain_text("Active")

@@ -107,7 +107,7 @@ def test_report_shows_calls_with_escaped_arguments(tmp_path: Path) -> None:
 
 def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) -> None:
     omitted = 'tools.search.approvers = { group = "x", count = 1 }'
-    (tmp_path / "mine.toml").write_text(POLICY + omitted)
+    (tmp_path / "mine.toml").write_text('approvers = { group = "x", count = 1 }\n' + POLICY + omitted)
     (tmp_path / "calls.jsonl").write_text(trace("search", "erase"))
     scenario = find_scenario("coordinator-killed")
     plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])
@@ -117,6 +117,7 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
     inputs.write_policy()
     own, supplied = (file.content for file in parse_policy(read_policy(tmp_path / "policy")).files)
     assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine.threshold) == ("approve", False, 0)
+    assert supplied.approvers is None
     assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
 
 

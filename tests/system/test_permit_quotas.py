@@ -88,7 +88,8 @@ def outcomes(verdicts: list[PermitVerdict]) -> Counter[str]:
 
 
 def doctor(cluster: Cluster, role: str = "viewer") -> list[str]:
-    return [f"{item['severity']}: {item['message']}" for item in cluster.acp("doctor", "--json", role=role).json]
+    findings = cluster.acp("doctor", "--json", role=role).json
+    return [f"{item['severity']}: {item['message']}" for item in findings if item["severity"] != "note"]
 
 
 def test_doctor_probe_authorizes_nothing_and_reports_crashing_policy(cluster: Cluster) -> None:

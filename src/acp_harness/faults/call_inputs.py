@@ -149,16 +149,16 @@ def _write(files: Mapping[str, bytes], directory: Path) -> None:
 
 
 def _composed(files: Mapping[str, bytes], omitted: Sequence[str] = ("approvers",)) -> dict[str, bytes]:
-    """Return a policy's files for a run, without some keys of the tools. A run has no approvers."""
+    """Return a policy's files for a run, without some keys at any level. A run has no approvers."""
     return {name: _for_harness(text, omitted) if name.endswith(".toml") else text for name, text in files.items()}
 
 
 def _for_harness(content: bytes, omitted: Sequence[str]) -> bytes:
     """Return a policy file that enforces, and that leaves proposals and quarantines to the plan of the run."""
     table = {key: value for key, value in parse_toml(content.decode()).items() if key not in ("mode", "proposal")}
-    for tool in table.get("tools", {}).values():
+    for section in (table, *table.get("tools", {}).values()):
         for key in omitted:
-            tool.pop(key, None)
+            section.pop(key, None)
     table.pop("quarantine", None)
     return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
 

@@ -8,7 +8,7 @@ Times are milliseconds since the Unix epoch, and 0 means not set. Hashes are low
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 
@@ -1258,6 +1258,11 @@ class ListApproversRequest(Request[Approvers], frozen=True):
 
 class ReloadPolicyRequest(Request[PolicyReload], frozen=True):
     """A request that the node load its policy again from its own files."""
+
+
+def approver_policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicy]:
+    """Return the approver policy of each node that reports one."""
+    return {node: status.approver_policy for node, status in statuses.items() if status.approver_policy}
 
 
 def shadow_agents(statuses: Iterable[ClusterStatus]) -> list[str]:

@@ -108,7 +108,7 @@ class Reason(StrEnum):
     `allow_vote_change`.
     """
     APPROVERS_REQUIRED = "APPROVERS_REQUIRED"
-    """An operator tried to approve a call or a grant of a tool for which the policy file names `approvers`.
+    """An operator tried to approve a call or a grant for which the policy file names `approvers`.
 
     Ask those approvers to decide. An operator can only deny the call.
     """

@@ -79,8 +79,9 @@ def test_policy_with_confirm_needs_a_trusted_user(start: Start, user: str) -> No
         (POLICY.replace('["body"]', "[]"), {}),
         (POLICY + 'review = "untrusted"', {"body": "Hello"}),
         (POLICY + 'limit = { max = 2, window = "1h" }', MAIL),
+        ('approvers = { group = "team", count = 2 }\n' + POLICY, MAIL),
     ],
-    ids=["origin", "link", "no control value", "rule", "within a limit"],
+    ids=["origin", "link", "no control value", "rule", "within a limit", "approvers of the file"],
 )
 def test_confirmed_call_runs_once(start: Start, policy: str, arguments: dict[str, Any]) -> None:
     permits = start(policy)

@@ -68,3 +68,10 @@ def test_voter_replacement_headline_mentions_both_new_key_and_new_address() -> N
     old = Voter("node-3", bytes(32), b"", 1, "a:1")
     new = Voter("node-3", b"x" * 32, b"", 1, "b:1")
     assert describe_change(Replace("node-3", new), None, [old]).headline == "change node-3: a new key, address b:1"
+
+
+def test_changed_address_is_never_described_as_a_new_key() -> None:
+    old, new = (Voter("node-3", bytes(32), b"", 1, address) for address in ("a:1", "b:1"))
+    change = Replace("node-3", new)
+    assert describe_change(change, None, [old]).headline == "change the address of node-3: from a:1 to b:1"
+    assert "new key" not in describe_change(change).headline

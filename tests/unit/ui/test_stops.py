@@ -29,6 +29,7 @@ from replication.node.rpc import responses
 from replication.node.rpc.responses import open_proposals
 from replication.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.console.pages.agents import _propose
 from replication.ui.console.pages.stop import _choose
 from replication.ui.console.stops import blocking_hold, load_stop, stop_to_join, stops_to_approve
 from replication.ui.text.status import approvals_needed
@@ -206,3 +207,13 @@ def test_stops_of_one_approver_leave_slots_for_everyone_else(builder: LedgerBuil
     for name in (*["@mallory"] * attempts, "@anna", "operator"):
         open_stop(builder, requested_by=name)
     assert [item.requested_by for item in listed(builder)[-2:]] == ["@anna", "operator"]
+
+
+@pytest.mark.parametrize("forged", [{"action": "governance"}, {"target": "other"}, {"seen": 2}])
+def test_release_form_approves_no_other_proposal(forged: dict[str, Any]) -> None:
+    console = AsyncMock(require_user=Mock(), cache=Mock(rules=ClusterRules()))
+    console.read_form.return_value = {"action": "release", "seen": "1", "nonce": "n"}
+    console.find_proposal.return_value = Mock(**{"action": "release", "target": "agent-7", "seen": 1} | forged)
+    with pytest.raises(HTTPException, match="502"):
+        asyncio.run(_propose(console, Mock(query_params={"name": "agent-7"})))
+    console.approve.assert_not_called()

@@ -215,9 +215,8 @@ class Agents:
         await asyncio.sleep(self._rng.uniform(0.1, 2))
         if tracked.answer == "approve":
             tracked.approved = proposal_id
-        if tracked.answer is not None:
-            with suppress(RemoteError):
-                await self._cluster.review(await self._cluster.operators.get_proposal(proposal_id), tracked.answer)
+        with suppress(RemoteError):
+            await self._cluster.review(await self._cluster.operators.get_proposal(proposal_id), tracked.answer)
 
     # -------------------------------------------------------------------------------------------------------- workload
 

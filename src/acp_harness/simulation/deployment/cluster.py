@@ -87,6 +87,7 @@ user = "trusted"
 system = "trusted"
 history = "complete"
 confirm = true
+approvers = {{ group = "oncall", count = 2 }}
 protected_paths = ["/srv/keys"]
 hosts = ["{LISTED_DESTINATION}"]
 quarantine.threshold = {QUARANTINE_THRESHOLD}
@@ -94,6 +95,7 @@ quarantine.threshold = {QUARANTINE_THRESHOLD}
 [tools]
 {ALLOWED_TOOL}.reads = true
 {REVIEWED_TOOL}.review = true
+{REVIEWED_TOOL}.approvers = {{ group = "oncall", count = 1 }}
 {REVIEWED_TOOL}.content = ["number"]
 {REVIEWED_TOOL}.deny = 'has(args.token) && !args.token.startsWith("ghp_")'
 {DENIED_TOOL}.deny = true
@@ -362,10 +364,11 @@ class Cluster:
                 await self.operators.vote(proposal_id, "approve", "checked", node=voter)
         return (await self.operators.get_proposal(proposal_id)).approved
 
-    async def review(self, proposal: ProposalInfo, value: Literal["approve", "reject"]) -> None:
-        """Let the approvers sign their decision on a pending call or a grant."""
-        for name in APPROVERS:
-            await self.submit(Approval(self.genesis.cluster, name, proposal.digest, value, "checked", 0))
+    async def review(self, proposal: ProposalInfo, value: Literal["approve", "reject"] | None) -> None:
+        """Let as many approvers as `POLICY` needs decide a call or a grant. With None, one too few approve it."""
+        needed = APPROVERS[:1] if proposal.tool == REVIEWED_TOOL else APPROVERS
+        for name in needed if value else needed[1:]:
+            await self.submit(Approval(self.genesis.cluster, name, proposal.digest, value or "approve", "checked", 0))
 
     async def submit(self, record: Approval | RequestGrant | RequestStop | RevokeGrant) -> StatementInfo:
         """Let an approver sign a record and submit it."""

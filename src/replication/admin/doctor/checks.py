@@ -17,17 +17,24 @@ from typing import Final
 
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState, shadow_agents
+from replication.admin.doctor.groups import blocked_groups
+from replication.api.messages import (
+    ApproverInfo,
+    ClusterStatus,
+    Membership,
+    Summary,
+    VoterState,
+    approver_policies,
+    shadow_agents,
+)
 from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
 from replication.client.config import ClientConfig, followed_files
 from replication.client.status import ClusterOverview, merge
-from replication.consensus.approval import APPROVER
 from replication.consensus.rules import max_byzantine_faults
 from replication.crypto.pki import expiry, lifetime
 from replication.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.schema.epochs import Epoch
-from replication.schema.status_list import count_trust_domains
-from replication.schema.voting_rules import ClusterRules, ruled_as
+from replication.schema.voting_rules import ClusterRules
 
 MAX_CLOCK_SKEW_MS: Final = 1_000
 """The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""
@@ -181,7 +188,7 @@ def diagnose(observed: Observations) -> list[Finding]:
         findings += [
             *_check_quorum(overview),
             *_check_shadow_mode(observed),
-            *_check_confirmation(observed),
+            *_check_single_parties(observed, overview.status),
             *_check_volumes(observed),
             *_check_revocation_lists(observed),
             *_check_nodes(observed, overview),
@@ -192,7 +199,6 @@ def diagnose(observed: Observations) -> list[Finding]:
         findings += [
             *_check_vote_concentration(observed, overview.status),
             *_check_approver_groups(observed, overview.status),
-            *_check_required_approvers(observed),
         ]
         findings += _check_progress(observed)
     return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
@@ -201,7 +207,7 @@ def diagnose(observed: Observations) -> list[Finding]:
 def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
     if agents := shadow_agents(observed.statuses.values()):
         nodes = sorted(node for node, status in observed.statuses.items() if shadow_agents([status]))
-        names = ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
+        names = _name_files(agents)
         yield Finding(
             Severity.WARNING,
             "cluster",
@@ -210,14 +216,41 @@ def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
         )
 
 
-def _check_confirmation(observed: Observations) -> Iterator[Finding]:
+def _name_files(agents: Sequence[str]) -> str:
+    return ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
+
+
+def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+    """List the operator's exceptions to the invariant "No single party"."""
+    note = partial(Finding, Severity.NOTE, "cluster")
+    if not cluster.f:
+        # Two or three voters sign a permit in pairs, but one trust domain and one voter's report count as f + 1.
+        risk = (
+            "that voter alone can allow a call"
+            if cluster.n == 1
+            else "one console can supply all approvals of a call, and one voter can mislead the approvers"
+        )
+        yield note(
+            f"a cluster of {pluralize(cluster.n, 'voter')} tolerates no fault: {risk}",
+            "To tolerate one fault, grow to four voters, as operate/membership.md describes.",
+        )
+    keys = {
+        f"{f'the tool {table} of ' if table else ''}{_name_files(file.agents)} (group {followed.group})"
+        for policy in approver_policies(observed.statuses).values()
+        for file in policy.files
+        for table, followed in file.by_table.items()
+        if followed.approve == 1
+    }
+    if keys:
+        yield note(
+            f"one approver or their console can allow a call, because count = 1 is set for {'; '.join(sorted(keys))}",
+            "For a tool that needs a second person, set count = 2 and run acp policy reload.",
+        )
     policies = (status.policy for status in observed.statuses.values() if status.policy)
     if agents := sorted({agent for policy in policies for agent in policy.confirming_agents}):
-        names = ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
-        yield Finding(
-            Severity.NOTE,
-            "cluster",
-            f"confirm = true is set for {names}: the application alone can allow a call that lacks a trusted origin",
+        yield note(
+            f"confirm = true is set for {_name_files(agents)}: the application alone can allow a call that lacks a "
+            "trusted origin",
             "If such an agent can run code, remove the key and run acp policy reload.",
         )
 
@@ -282,8 +315,7 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
     """Warn if one key is pinned at more than f voters, or if f keys can cast the votes of a quorum.
 
-    The `approvers` policy is not checked, because it always requires f + 1 approvers. The search for f keys is a greedy
-    set cover: it has no false positives, but it may miss a combination.
+    The search for f keys is a greedy set cover: it has no false positives, but it may miss a combination.
     """
     if not cluster.f:
         return  # With f = 0, the cluster tolerates no fault, so no choice of pins would help.
@@ -313,64 +345,12 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
 
 
 def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Report nodes whose policy requires more approvers or trust domains than are enrolled."""
-    if observed.approvers is None:
-        return
-    policies = {node: status.approver_policy for node, status in observed.statuses.items() if status.approver_policy}
-    for node, followed in ((node, followed) for node, policy in policies.items() for followed in policy.groups):
-        group = followed.group
-        if observed.rules is not None and group not in observed.rules.approval.groups:
-            yield _warning(
-                node,
-                f"the node's policy follows the group {group}, which does not exist in the voting rules",
-                "Correct the group in the node's settings or policy file, or add it to the voting rules.",
-            )
-            continue
-        needed = max(followed.approve, followed.reject, followed.required_domains(cluster.f))
-        group_approvers = [approver for approver in observed.approvers if group in approver.groups]
-        enrollment_hint = (
-            f"Use {cluster.f + 1} consoles on different hosts, or key files: all devices of one console are one "
-            "trust domain."
-        )
-        if len(group_approvers) < needed:
-            message = (
-                f"the node's policy requires {needed} approvers from group {group}, but the group has "
-                f"{len(group_approvers)} enrolled"
-            )
-            yield _warning(
-                node,
-                message,
-                (
-                    "Add approvers to the group as @NAME in the voting rules, then run acp admin approvers "
-                    f"enroll. {enrollment_hint}"
-                ),
-            )
-        elif count_trust_domains(
-            min((device.trust_domains for device in approver.devices), key=len, default=())
-            for approver in group_approvers
-        ) < followed.required_domains(cluster.f):
-            message = f"the node's policy requires {cluster.f + 1} trust domains, but group {group} spans fewer"
-            yield _warning(node, message, f"Enroll approvers of this group in more trust domains. {enrollment_hint}")
-
-
-def _check_required_approvers(observed: Observations) -> Iterator[Finding]:
-    """Report actions that cannot be approved because required approvers are not enrolled."""
-    if observed.rules is None or observed.approvers is None:
-        return
-    enrolled = {APPROVER + approver.name for approver in observed.approvers}
-    for action in sorted(set(map(ruled_as, observed.rules.actions))):
-        for rule in observed.rules.approval.group_rules(action):
-            absent = rule.approvers - enrolled
-            if len(rule.voters - absent) < rule.approvals:
-                message = (
-                    f"{action} requires {pluralize(rule.approvals, 'approval')} from group {rule.group}, but "
-                    f"these approvers are not enrolled: {', '.join(sorted(absent))}"
-                )
-                yield _warning(
-                    "cluster",
-                    message,
-                    "Enroll the approvers with acp admin approvers enroll, or change the voting rules.",
-                )
+    """Report the groups that have too few enrolled approvers or trust domains."""
+    if observed.approvers is not None:
+        for blocked in blocked_groups(
+            approver_policies(observed.statuses), observed.approvers, observed.rules, cluster.f
+        ):
+            yield _warning(blocked.subject, blocked.message, blocked.advice)
 
 
 def _check_quorum(overview: ClusterOverview) -> Iterator[Finding]:

@@ -23,8 +23,6 @@ from replication.api.messages import (
     StatementInfo,
     SubmitStatementRequest,
 )
-from replication.cli.common import views
-from replication.cli.common.output import confirm
 from replication.client import Client
 from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, UsageError
@@ -61,20 +59,12 @@ class KeyFile:
         result: StatementInfo = self._client.call_confirmed(request)
         return result
 
-    def vote(
-        self, proposal: ProposalInfo, value: Literal["approve", "reject"], reason: str, *, prompt: bool
-    ) -> ProposalInfo:
-        """Submit the approver's vote on a result of `read_confirmed`, and return the updated proposal.
-
-        If `prompt` is true, show the proposal and require confirmation first.
-        """
+    def vote(self, proposal: ProposalInfo, value: Literal["approve", "reject"], reason: str) -> ProposalInfo:
+        """Submit the approver's vote on a result of `read_confirmed`, and return the updated proposal."""
         client = self._client
         name = self.approver.name
         if len(reason) > MAX_TEXT or not is_text(reason):
             raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
-        if prompt:
-            details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
-            confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
         self.submit(Approval(self.cluster, name, proposal.digest, value, reason, host_time_ms()))
 
         def has_approval(current: ProposalInfo) -> bool:

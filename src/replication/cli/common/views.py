@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from functools import partial
-from typing import TYPE_CHECKING
 
 from rich.console import RenderableType
 
@@ -17,7 +16,15 @@ from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
-from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
+from replication.api.messages import (
+    ApproverPolicy,
+    ClusterStatus,
+    Membership,
+    ProposalInfo,
+    TallyInfo,
+    VoteValue,
+    approver_policies,
+)
 from replication.cli.common.output import Verbatim, pairs, table
 from replication.client import Client
 from replication.consensus.rules import approvals_required
@@ -28,9 +35,6 @@ from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.ui.text.labels import label, word_for
 from replication.verify import EpochChain
-
-if TYPE_CHECKING:
-    from replication.client import Client
 
 MAX_DETAIL = 100
 """The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""
@@ -79,9 +83,12 @@ def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
     """Describe the human approvals that the nodes wait for. Return "" if the connected node follows no approvers."""
     if proposal.decided or (cluster := client.status()).approver_policy is None:
         return ""
-    statuses = client.survey(timeout_seconds=SURVEY_SECONDS) | {cluster.node_id: cluster}
-    policies = {node: report.approver_policy for node, report in statuses.items() if report.approver_policy}
-    return status.describe_awaited_approvals(proposal, policies, client.approvers(), cluster.f)
+    return status.describe_awaited_approvals(proposal, survey_policies(client, cluster), client.approvers(), cluster.f)
+
+
+def survey_policies(client: Client, known: ClusterStatus) -> dict[str, ApproverPolicy]:
+    """Return the approver policies of the node that reported `known`, and of the nodes that respond in time."""
+    return approver_policies(client.survey(timeout_seconds=SURVEY_SECONDS) | {known.node_id: known})
 
 
 def render_proposal(

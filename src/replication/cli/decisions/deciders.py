@@ -7,13 +7,13 @@ therefore cannot show a harmless call in place of the one that gets the vote.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 from replication._util.tasks import map_in_threads
-from replication.api.messages import ApproverPolicy, ClusterStatus, ProposalInfo
+from replication.api.messages import ClusterStatus, ProposalInfo, approver_policies
 from replication.cli.common.key_file import KeyFile, read_confirmed
 from replication.cli.common.output import note
 from replication.client import Client
@@ -46,7 +46,7 @@ class Operator:
         self._client = client
         config = client.config
         statuses = client.survey() if config.discover_voters else {config.single().voter_id: client.status()}
-        self._policies = _policies(statuses)
+        self._policies = approver_policies(statuses)
         self.names = sorted(voter for voter, status in statuses.items() if self._may_vote(voter, status))
         if not self.names:
             client.status()  # If the cluster is down, report that instead.
@@ -104,7 +104,7 @@ class Approver:
         return read_confirmed(self._client, proposal_id)
 
     def obstacle(self, proposal: ProposalInfo, _choice: Choice) -> str:
-        is_counted = vote_counts(proposal, self._key.approver, self._epoch.rules, _policies(self._statuses))
+        is_counted = vote_counts(proposal, self._key.approver, self._epoch.rules, approver_policies(self._statuses))
         if is_counted or len(self._statuses) < self._epoch.n:  # A node that is down may follow this approver.
             return ""
         return f"{self.names[0]} is in no group that decides {proposal.id}. To see who does: acp show {proposal.id}"
@@ -112,7 +112,7 @@ class Approver:
     def vote(self, proposal: ProposalInfo, choice: Choice, reason: str) -> ProposalInfo:
         if has_chosen(proposal, self.names[0], choice):
             return proposal
-        return self._key.vote(proposal, choice, reason, prompt=False)
+        return self._key.vote(proposal, choice, reason)
 
     def propose(self, grant: Grant) -> str:
         request = RequestGrant(self._key.cluster, self._key.approver.name, grant, new_request_id())
@@ -128,10 +128,6 @@ Decider = Operator | Approver
 def decider_for(client: Client, device: Path | None) -> Decider:
     """Return the approver of a device key, or else the operator. An approver never also casts a voter's vote."""
     return Operator(client) if device is None else Approver(client, device)
-
-
-def _policies(statuses: Mapping[str, ClusterStatus]) -> dict[str, ApproverPolicy]:
-    return {node: status.approver_policy for node, status in statuses.items() if status.approver_policy}
 
 
 def _at_each(voters: Sequence[str], request: Callable[[str], T]) -> list[T]:

@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 import typer
 
 from replication._util.times import host_time_ms
+from replication.admin.doctor.groups import change_warnings
 from replication.api.messages import Membership, ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.key_file import KeyFile, read_confirmed
@@ -25,12 +26,14 @@ from replication.client import Client
 from replication.errors import (
     CallerError,
     DeadlineExceededError,
+    RemoteError,
     ReplicationError,
     UnavailableError,
     UndecidedError,
     UsageError,
 )
 from replication.ui.text.status import deadline, outlook
+from replication.verify import EpochChain
 
 DEADLINE_GRACE_MS: Final = 10_000
 """The time in milliseconds that --wait keeps waiting after a proposal's deadline."""
@@ -56,6 +59,8 @@ def vote(
 
     With --device, you sign the vote with your own device key and can submit it through any node.
 
+    The command warns if a change of voters, approvers or rules would leave a group unable to approve.
+
     For a tool call or a grant, use `acp approve` or `acp deny`.
 
     Examples:
@@ -68,11 +73,12 @@ def vote(
         key_file = KeyFile(client, device)
         membership = client.voters()
         current = read_confirmed(client, proposal_id)
-        _refuse_call(current)
-        proposal = key_file.vote(current, value, reason, prompt=not yes)
+        question = f"Vote {value} as {key_file.approver.name}? The vote cannot be changed."
+        epochs = _before_vote(client, current, membership, "" if yes else question)
+        proposal = key_file.vote(current, value, reason)
         proposal = _wait_for_decision(client, proposal, membership) if wait else proposal
         messages = views.describe_update(
-            f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership
+            f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership, epochs
         )
         with suppress(ReplicationError):  # the write succeeded, so do not report a failure
             messages += filter(None, [views.awaited_approvals(client, proposal)])
@@ -81,30 +87,38 @@ def vote(
     # Read the membership first. An error after the write would wrongly suggest that the vote failed.
     membership = client.voters()
     current = client.get_proposal(proposal_id)
-    _refuse_call(current)
-    if not yes:
-        has_genesis = client.config.genesis is not None
-        may_change = has_genesis and client.epoch().rules.allow_vote_change
-        warning = " The vote cannot be changed." if has_genesis and not may_change else ""
-        confirm(
-            f"Vote {value} as {voter}?{warning}",
-            *views.render_proposal(current, membership, client.epochs_for(current)),
-        )
+    is_final = not yes and client.config.genesis is not None and not client.epoch().rules.allow_vote_change
+    question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
+    epochs = _before_vote(client, current, membership, "" if yes else question)
     proposal = client.vote(proposal_id, value, reason, request_id=request_id)
     if wait:
         proposal = _wait_for_decision(client, proposal, membership)
     proposal = wait_for_receipt(client, proposal, membership)
     messages = views.describe_update(
-        f"{voter} voted {value} on {proposal.id}", proposal, membership
+        f"{voter} voted {value} on {proposal.id}", proposal, membership, epochs
     ) + describe_agent_status(client, proposal)
     return CommandResult({"vote": proposal.vote_of(voter), "proposal": proposal}, messages=messages)
 
 
-def _refuse_call(proposal: ProposalInfo) -> None:
-    """Refuse a call or a grant, so that a vote with a mistyped ID cannot allow a payment."""
+def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership, question: str) -> EpochChain | None:
+    """Print the warnings about a proposal, ask `question` unless it is empty, and return the epochs to describe it."""
+    # A vote with a mistyped ID must not allow a payment.
     if proposal.tool:
         kind = "tool call" if proposal.grant is None else "grant"
         raise UsageError(f"{proposal.id} is a {kind}. Use 'acp approve {proposal.id}' or 'acp deny {proposal.id}'.")
+    epochs = None
+    warnings = []
+    try:
+        if (epochs := client.epochs_for(proposal)) is not None:
+            policies = views.survey_policies(client, client.status())
+            warnings = [f"Warning: {text}" for text in change_warnings(proposal, epochs, policies, client.approvers())]
+    except RemoteError as error:  # The change may be what repairs the cluster.
+        warnings = [f"Warning: Cannot check the effect of this change: {error}"]
+    if question:
+        confirm(question, *views.render_proposal(proposal, membership, epochs), *warnings)
+    else:
+        note(*warnings)
+    return epochs
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import (
     Availability,
@@ -60,7 +61,8 @@ def doctor(
     It checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, quotas, and the key
     permissions and free disk space in --dir. If --dir belongs to an enforcement point, the command checks only the
     status lists, its calls.db and its TLS certificate. It exits with code 4 if it finds a problem.
-    A note, such as on confirm = true, is no problem.
+    A note is no problem. Notes list what lets a single party allow a call: fewer than four voters, count = 1 and
+    confirm = true.
 
     The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
     a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
@@ -91,12 +93,13 @@ def doctor(
     failure = explain_failure()
     note(f"acp run cannot sandbox here. {failure}" if failure else "acp run can sandbox on this host.")
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
-    if not findings:
-        return CommandResult([], messages=f"No problems found. {len(online)} nodes responded.")
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
-    columns = ("severity", "subject", "problem", "fix")
-    code = ExitCode.OK if all(finding.severity is Severity.NOTE for finding in findings) else ExitCode.CONFLICT
-    return CommandResult(findings, table("Findings", columns, rows), code=code)
+    tables = [table("Findings", ("severity", "subject", "problem", "fix"), rows)] if rows else []
+    if all(finding.severity is Severity.NOTE for finding in findings):
+        return CommandResult(
+            findings, *tables, messages=f"No problems found. {pluralize(len(online), 'node')} responded."
+        )
+    return CommandResult(findings, *tables, code=ExitCode.CONFLICT)
 
 
 def local_status_list(directory: Path | None) -> list[StatusListSource]:

@@ -246,7 +246,7 @@ def _format_overview(
 
 def _describe_tolerance(health: ClusterHealth) -> str:
     if health.healthy == len(health.voters):
-        return f"tolerates {pluralize(health.spare_faults, 'fault')}"
+        return f"tolerates {pluralize(health.spare_faults, 'fault') if health.spare_faults else 'no fault'}"
     if health.spare_faults < 0:
         return "has more faults than it tolerates"
     return f"tolerates {pluralize(health.spare_faults, 'more fault') if health.spare_faults else 'no more faults'}"

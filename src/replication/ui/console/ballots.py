@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.codec import encode
+from replication.admin.doctor.groups import change_warnings
 from replication.api.messages import ProposalInfo
 from replication.schema.records import Approval
 from replication.schema.voting_rules import ruled_as
@@ -32,6 +33,7 @@ class Ballot:
         needs_reason: Whether the voting rules require a reason.
         is_final: Whether the vote cannot be changed later.
         needs_confirmation: Whether a button opens a dialog before it votes.
+        warnings: The groups that could no longer approve after a governance change.
     """
 
     proposal: ProposalInfo
@@ -43,6 +45,7 @@ class Ballot:
     needs_reason: bool
     is_final: bool
     needs_confirmation: bool
+    warnings: Sequence[str]
 
 
 def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) -> bool:
@@ -78,6 +81,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
         needs_reason=needs_reason,
         is_final=not may_change,
         needs_confirmation=not (console.is_development and is_quick),
+        warnings=change_warnings(proposal, cache.epochs, cache.approver_policies, cache.approvers),
     )
 
 

@@ -225,6 +225,14 @@ class Console:
         async with self.operator_client(user.voters) as client:
             return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
 
+    async def approve(self, voters: Sequence[str], proposal: messages.ProposalInfo, reason: str) -> str:
+        """Approve a proposal for the voters without a vote. Return the problem if all votes failed, or else ""."""
+        missing = [voter for voter in voters if find_vote(proposal, voter) is None]
+        if not missing or proposal.decided:
+            return ""
+        vote = await self.cache.submit_vote(proposal.id, missing, messages.VoteValue.APPROVE, reason)
+        return vote.problem if len(vote.problems) == len(missing) else ""
+
     def operator_client(self, voters: tuple[str, ...]) -> AbstractAsyncContextManager[AsyncClient]:
         """Return the client through which the operator of some voters proposes."""
         config = self.client.config

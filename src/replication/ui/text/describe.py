@@ -171,8 +171,14 @@ def describe_change(
             )
             differences = _differences(before, _voter_settings(voter))
             title = f"change {old}" if old == voter.id else f"replace {old} with {voter.id}"
+            if len(differences) == 1 and differences[0].name == "address":
+                return Description(
+                    f"change the address of {old}", f"from {before['address']} to {voter.address}", differences
+                )
             changes = (
-                "a new key" if name == "key" else f"{name} {new}" for name, _, new in differences if name != "name"
+                "a new key" if name == "key" and previous != "unknown" else f"{name} {new}"
+                for name, previous, new in differences
+                if name != "name"
             )
             return Description(title, ", ".join(changes), differences)
         case EnrollApprover(device):

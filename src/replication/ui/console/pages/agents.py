@@ -135,17 +135,25 @@ async def _propose(console: Console, request: Request) -> Response:
     form = await console.read_form(request)
     name = agent_name(request)
     try:
-        action, evidence, options = _read_proposal(form)
+        action, evidence, options = _read_proposal(form, console.cache.rules.approval.needs_reason(RELEASE))
         # The same form leads to the same proposal, however often it is submitted.
         request_id = f"console-{digest_of((form['nonce'], action, name, evidence, options))[:32]}"
         user = console.require_user(request)
         proposal = await console.propose(user, action, name, evidence, request_id=request_id, **options)
     except (UsageError, InvalidArgumentError, ConflictError) as error:
         return await _show_agent(console, request, form, str(error))
+    if action == RELEASE:
+        # The user approves the proposal without seeing its page, and a faulty node can return any ID.
+        proposal = await console.find_proposal(proposal.id)
+        if (proposal.action, proposal.target, proposal.seen) != (RELEASE, name, options["seen"]):
+            raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested release. Try again.")
+        await console.approve(user.voters, proposal, evidence.get("reason", ""))  # Its page shows a failed vote.
+        if (await console.cache.reread(proposal)).approved:
+            return console.redirect("/agent", name=name)
     return console.redirect(f"/proposals/{proposal.id}")
 
 
-def _read_proposal(form: Mapping[str, str]) -> tuple[str, dict[str, str], dict[str, Any]]:
+def _read_proposal(form: Mapping[str, str], release_needs_reason: bool) -> tuple[str, dict[str, str], dict[str, Any]]:
     """Return the action, the evidence and the other options of the proposal that a form asks for.
 
     Raises:
@@ -158,11 +166,11 @@ def _read_proposal(form: Mapping[str, str]) -> tuple[str, dict[str, str], dict[s
     if action not in ACTIONS or lacks_seen or not form.get("nonce"):
         raise HTTPException(400, "The submitted form is incomplete. Go back, reload the page, and try again.")
     reason = " ".join(form.get("reason", "").split())
-    if not 0 < len(reason) <= MAX_TEXT:
+    if len(reason) > MAX_TEXT or (not reason and (action != RELEASE or release_needs_reason)):
         raise UsageError(f"The reason has {len(reason)} characters. Enter a reason of 1 to {MAX_TEXT} characters.")
     options: dict[str, Any] = {"seen": int(form["seen"])} if action == RELEASE else {}
     options |= {effect: patterns for effect in ("deny", "review") if (patterns := _patterns(form.get(effect, "")))}
-    return action, {"reason": reason}, options
+    return action, {"reason": reason} if reason else {}, options
 
 
 def _patterns(text: str) -> list[str]:

@@ -26,7 +26,6 @@ from replication.ui.console.pages.grants import is_in_force
 from replication.ui.console.review import load_review
 from replication.ui.console.stops import load_stop
 from replication.ui.console.voting import read_vote
-from replication.ui.text.status import find_vote
 
 RECENT_CALLS: Final = 8
 
@@ -100,12 +99,8 @@ async def _approve_grant(console: Console, grant: Grant, voters: tuple[str, ...]
     async with console.operator_client(voters) as client:
         reported = await client.propose_grant(grant, node=console.cache.own_node)
     proposal = await console.find_grant(reported.id, grant, voters)
-    missing = [voter for voter in voters if find_vote(proposal, voter) is None]
-    if missing and not proposal.decided:
-        await console.cache.submit_vote(proposal.id, missing, VoteValue.APPROVE, reason)
-        vote = console.cache.submitted_vote(proposal.id)
-        if vote is not None and vote.problems.keys() >= set(missing):
-            raise HTTPException(409, f"The vote for the grant failed, so the call was not allowed. {vote.problem}")
+    if problem := await console.approve(voters, proposal, reason):
+        raise HTTPException(409, f"The vote for the grant failed, so the call was not allowed. {problem}")
 
 
 def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalInfo, value: VoteValue) -> bool:

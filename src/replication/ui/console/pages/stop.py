@@ -14,7 +14,7 @@ from starlette.routing import Route
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
 from replication.activity.voters import VoterPanel
-from replication.api.messages import GetSummaryRequest, ListHoldsRequest, ProposalInfo, VoteValue
+from replication.api.messages import GetSummaryRequest, ListHoldsRequest, ProposalInfo
 from replication.client import new_request_id
 from replication.consensus.model import ProposalAction
 from replication.schema.records import DEVICE_REQUEST_TTL_MS, STOP_PREFIX, Approval, DeviceSigned, RequestStop
@@ -45,7 +45,7 @@ async def _press(console: Console, request: Request) -> Response:
     stops = await _choose(console, agent)
     if stops is None:
         stops = await _choose(console, agent, await _propose(console, user, agent))
-    failures = [await _approve(console, user, stop, form.get("reason", "").strip()) for stop in stops or ()]
+    failures = [await console.approve(user.voters, stop, form.get("reason", "").strip()) for stop in stops or ()]
     if failures and all(failures) and not blocking_hold((await console.ask(ListHoldsRequest(agent))).items):
         raise HTTPException(409, f"The agent is still running, because your vote failed. {failures[-1]}")
     return console.redirect("/agent", name=agent)
@@ -87,15 +87,6 @@ async def _propose(console: Console, user: ConsoleUser, agent: str) -> str:
         )
     ids = [proposal.id for proposal in reports.values()]
     return max(ids, key=ids.count)
-
-
-async def _approve(console: Console, user: ConsoleUser, stop: ProposalInfo, reason: str) -> str:
-    """Approve a stop for an operator's voters. Return the problem if all of those votes failed, or else ""."""
-    voters = [voter for voter in user.voters if find_vote(stop, voter) is None]
-    if not voters:
-        return ""
-    vote = await console.cache.submit_vote(stop.id, voters, VoteValue.APPROVE, reason)
-    return vote.problem if len(vote.problems) == len(voters) else ""
 
 
 async def _records_to_sign(

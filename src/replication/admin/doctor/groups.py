@@ -1,0 +1,132 @@
+"""Finds the groups of approvers that cannot decide, now or after a governance change. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from replication._util.codec import MalformedError, decode, encode
+from replication._util.grouping import group_by_key
+from replication._util.plural import pluralize
+from replication.api.messages import ApproverInfo, ApproverPolicy, DeviceInfo, ProposalInfo
+from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.rules import max_byzantine_faults
+from replication.ledger.devices import listed_device
+from replication.schema.epochs import Add, ChangeError, Epoch, Remove, UpdateRules, apply_change
+from replication.schema.records import EnrollApprover, RemoveApprover
+from replication.schema.status_list import count_trust_domains
+from replication.schema.voting_rules import ClusterRules, ruled_as
+from replication.verify import EpochChain
+
+_ENROLL: Final = "List approvers in the group as @NAME in the voting rules, and run acp admin approvers enroll."
+_DOMAINS: Final = " Each key file is one trust domain, and so are all devices of one console."
+_OPERATORS: Final = " Until then, the operators must vote in its place."
+
+
+class BlockedGroup(NamedTuple):
+    """A `requirement` that a group cannot meet. The other fields are those of the doctor's `Finding`."""
+
+    requirement: Hashable
+    subject: str
+    message: str
+    advice: str
+
+
+def blocked_groups(
+    policies: Mapping[str, ApproverPolicy],
+    approvers: Collection[ApproverInfo],
+    rules: ClusterRules | None,
+    max_faulty: int,
+) -> Iterator[BlockedGroup]:
+    """Yield each requirement of a node's policy or a voting rule that the enrolled approvers cannot meet.
+
+    Args:
+        policies: The policy that each node reports. It cannot be verified, so each result names its nodes.
+        approvers: The enrolled approvers.
+        rules: The voting rules, or None if they are unknown.
+        max_faulty: The number of faults that the cluster tolerates.
+    """
+    followers = group_by_key((followed, node) for node in sorted(policies) for followed in policies[node].groups)
+    for followed, nodes in followers.items():
+        members = [approver for approver in approvers if followed.group in approver.groups]
+        devices = (min((device.trust_domains for device in item.devices), key=len, default=()) for item in members)
+        domains = followed.required_domains(max_faulty)
+        needed = max(followed.approve, domains)
+        verb = "approve"
+        if rules is not None and followed.group not in rules.approval.groups:
+            cause = "it does not exist in the voting rules"
+        elif len(members) < needed:
+            cause = f"it requires {pluralize(needed, 'approver')}, and has {len(members)} enrolled"
+        elif count_trust_domains(devices) < domains:
+            cause = f"it requires {domains} trust domains, and spans fewer"
+        elif len(members) < followed.reject:
+            verb, cause = "reject", f"it requires {followed.reject} approvers, and has {len(members)} enrolled"
+        else:
+            continue
+        kind = "policy file's" if followed.in_file else "default"
+        message = f"the {kind} group {followed.group} cannot {verb}: {cause}"
+        advice = _ENROLL + (_DOMAINS if domains > 1 else "") + ("" if followed.in_file else _OPERATORS)
+        yield BlockedGroup((followed, verb), ", ".join(nodes), message, advice)
+    if rules is None:
+        return
+    enrolled = {APPROVER + approver.name for approver in approvers}
+    for action in sorted(set(map(ruled_as, rules.actions))):
+        for rule in rules.approval.group_rules(action):
+            absent = rule.approvers - enrolled
+            if len(rule.voters - absent) < rule.approvals:
+                message = (
+                    f"{action} requires {pluralize(rule.approvals, 'approval')} from group {rule.group}, but "
+                    f"these approvers are not enrolled: {', '.join(sorted(absent))}"
+                )
+                advice = "Enroll the approvers with acp admin approvers enroll, or change the voting rules."
+                yield BlockedGroup((action, rule.group), "cluster", message, advice)
+
+
+def change_warnings(
+    proposal: ProposalInfo,
+    epochs: EpochChain | None,
+    policies: Mapping[str, ApproverPolicy],
+    approvers: Collection[ApproverInfo],
+) -> list[str]:
+    """Return a warning for each group that an open governance proposal would block. Other proposals are ignored."""
+    if epochs is None or proposal.action != GOVERNANCE or proposal.decided:
+        return []
+    epoch = epochs.latest
+    enrolled = {approver.name: approver for approver in approvers}
+    try:
+        match decode(encode(proposal.evidence), Add | Remove | UpdateRules | EnrollApprover | RemoveApprover):  # type: ignore[arg-type]
+            case RemoveApprover(name):
+                enrolled.pop(name, None)
+            case EnrollApprover(claim) as enrollment:
+                device = DeviceInfo(claim.key, claim.record.label, listed_device(claim).trust_domains)
+                enrolled[enrollment.approver] = ApproverInfo(enrollment.approver, (device,), 0, ())
+            case change:
+                epoch = apply_change(epoch, change, epochs.genesis.nonce)
+    except (MalformedError, ChangeError):  # The change affects no group, or can no longer be applied.
+        return []
+    before = {blocked.requirement for blocked in _blocked_in(epochs.latest, policies, approvers)}
+    return sorted(
+        {
+            f"After this change, {blocked.message} ({blocked.subject}). {blocked.advice}"
+            for blocked in _blocked_in(epoch, policies, enrolled.values())
+            if blocked.requirement not in before
+        }
+    )
+
+
+def _blocked_in(
+    epoch: Epoch, policies: Mapping[str, ApproverPolicy], approvers: Collection[ApproverInfo]
+) -> Iterator[BlockedGroup]:
+    groups = epoch.rules.approval.groups
+    voters = {voter.id for voter in (*epoch.voters, *epoch.pending_voters)}  # Those pending join without another vote.
+    return blocked_groups(
+        {node: policy for node, policy in policies.items() if node in voters},
+        [
+            replace(item, groups=tuple(name for name in groups if APPROVER + item.name in groups[name]))
+            for item in approvers
+        ],
+        epoch.rules,
+        max_byzantine_faults(len(voters)),
+    )
