@@ -100,6 +100,8 @@ class Deployment:
     chat: Process
     tokens: dict[str, str] = field(default_factory=dict)
     """The join token that each added voter has used."""
+    refusals: list[str] = field(default_factory=list)
+    """The calls that failed during part 2."""
     refunded: int = 0
     """The total of the refunds up to the end of the growth."""
 
@@ -233,7 +235,7 @@ def add_voters(deployment: Deployment, hosts: Sequence[Host]) -> None:
 
 @pytest.fixture(scope="module")
 def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> Deployment:
-    """The result of part 2, during which no call may fail."""
+    """The result of part 2, which runs while agents call tools."""
     result = one_voter
     first, shared = result.nodes[0], result.shared
     hosts = [boot(f"systemd-{name}", aliases_of(name)) for name in ("node-2", "node-3", "node-4", "services", "agents")]
@@ -259,7 +261,7 @@ def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> De
             lab.publish(services.address, MOVING_NAMES)
             guide.run(MOVE, blocks=[1], hosts={"On the console's host": [services]})
             result.issuer = services
-    assert refunds.refusals + reads.refusals == []
+    result.refusals = refunds.refusals + reads.refusals
     result.refunded += refunds.granted
     result.guide("deploy.md").run(AGENT_HOST, blocks=[2, 3])
     return result
@@ -303,6 +305,10 @@ def test_one_voter_repeats_its_start_and_enrolls_no_unconfirmed_phone(one_voter:
     for unit in ("acp-console", "acp-sidecar", "acp-notify"):
         for attack in ("ls /var/lib/acp/node-1", "ls /var/lib/acp-issuer", "acp join --name x --service publish"):
             assert not host.succeeds(inside_unit(host, unit, attack)), (unit, attack)
+
+
+def test_growth_under_load_fails_no_call(deployment: Deployment) -> None:
+    assert deployment.refusals == []
 
 
 def test_grown_cluster_has_its_log_and_limit_totals(deployment: Deployment) -> None:
