@@ -195,6 +195,17 @@ def test_voter_release_has_one_voter_and_no_issuer_or_rbac(releases: Releases) -
     assert set(pods(releases["issuer"])) == {"acp-issuer", "acp-test"}
 
 
+def test_issuer_release_runs_console_and_notifier_with_tokens_that_it_creates() -> None:
+    console = {"enabled": True, "origin": "https://votes.example.com", "tlsSecret": "web"}
+    objects = render({**ISSUER, "console": console, "notifier": {"configSecret": "notify"}})
+    assert set(pods(objects)) == {"acp-issuer", "acp-console", "acp-notifier", "acp-test"}
+    for name in ("acp-console", "acp-notifier"):
+        assert secrets_of(pods(objects)[name], "join") == {f"{name}-token"}
+        assert f"{name}-token" in objects["Role/acp-issuer"]["rules"][0]["resourceNames"]
+        assert f"NetworkPolicy/{name}" in objects
+    assert "tcp://acp-console.security.svc.cluster.local:443" in containers(pods(objects)["acp-test"])["test"]["args"]
+
+
 def test_trial_voters_have_stable_addresses_and_update_one_at_a_time(releases: Releases) -> None:
     trial = releases["trial"]
     spec = trial["StatefulSet/acp-node"]["spec"]

@@ -1,4 +1,4 @@
-"""Agents on Kubernetes, under four voters whose administrators each have access to one namespace only.
+"""Agents on Kubernetes, in a cluster that grows from one voter to four. Each administrator has one namespace only.
 
 The tests follow operate/kubernetes.md and operate/kubernetes-agents.md. They share one cluster, and run in order. A
 second agent requests permits throughout.
@@ -6,8 +6,11 @@ second agent requests permits throughout.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import secrets
+import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +19,12 @@ from typing import Any
 
 import jwt
 import pytest
+import yaml
 from tests.docs.pages import DOCS, code_blocks
-from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Result, Steps, wait_until
+from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Process, Result, Steps, wait_until
+from tests.engines.lab.browser import HostBrowser
+from tests.engines.lab.commands import SCRIPTS
+from tests.support.phone import Phone
 
 from replication.issuer.errors import TokenExpiredError, TokenMismatchError
 from replication.sandbox.supervisor import DECIDED
@@ -27,6 +34,8 @@ AGENT = "support-bot"
 BYSTANDER = "billing-bot"
 SOCKET = "unix:/run/acp/sidecar.sock"
 PROPOSAL_ID = r"prop-\d+"
+CONSOLE_HOST = "acp-console.agents-issuer.svc.cluster.local"
+OUTAGE_SECONDS = 300
 
 CLUSTER_GUIDE = "operate/kubernetes.md"
 AGENT_GUIDE = "operate/kubernetes-agents.md"
@@ -34,28 +43,45 @@ TITLES = (
     "As the issuer's administrator",
     "As each voter's administrator",
     "As one voter's administrator",
+    "As the first voter's administrator",
+    "As the new voter's administrator",
     "As the agents' administrator",
 )
 
 ADMIT = "1. Admit the service account"
 SCALE = "5. Scale the agent"
 
-REFUNDS = '\n[tools.refund]\ncontent = ["amount"]\nlimit = { max = 7, window = "24h" }\n'
-POLICY = {
-    "support-bot.toml": dict(code_blocks(DOCS / AGENT_GUIDE))["toml"] + REFUNDS,
-    "bystander.toml": "tools.read_ticket.reads = true\ntools.read_file.reads = true\n",
-}
-REQUEST_REFUNDS = f"""
+CREDITS = '\n[tools.credit]\ncontent = ["amount"]\nlimit = { max = 7, window = "24h" }\n'
+BYSTANDER_POLICY = """
+user = "trusted"
+tools.read_ticket.reads = true
+tools.read_file.reads = true
+tools.charge = { reads = true, limit = { max = 100000, window = "24h" } }
+"""
+REQUEST_CREDITS = f"""
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitDeniedError
 
 client = PermitClient()
 for _ in range(2):
     try:
-        client.permit({AGENT!r}, "refund", {{}}, messages=[{{"role": "user", "content": "Refund me."}}], wait=False)
+        client.permit({AGENT!r}, "credit", {{}}, messages=[{{"role": "user", "content": "Refund me."}}], wait=False)
         print("allowed")
     except PermitDeniedError:
         print("denied")
+"""
+
+REQUEST_REVIEW = f"""
+import sys
+from agent_consensus import PermitClient
+from agent_consensus.errors import PermitPendingError
+
+options = {{"messages": [{{"role": "user", "content": "Refund me."}}], "conversation": sys.argv[1]}}
+try:
+    PermitClient().permit({AGENT!r}, "refund", {{"amount": 450}}, wait=float(sys.argv[2]), **options)
+    print("allowed")
+except PermitPendingError as error:
+    print(error.call.proposal_id)
 """
 
 FIND_SECRETS = r"""
@@ -98,6 +124,23 @@ class Administrator:
         """Return an agent's pod, once it is the only one."""
         return wait_until(lambda: len(pods := self.pods(agent)) == 1 and pods[0], f"{agent} has one pod")
 
+    def restart(self, pod: str, container: str) -> None:
+        """Restart a container within its pod, and wait until it is ready."""
+
+        def status() -> Any:
+            state = json.loads(self.run(f"kubectl get pod {pod} --output json").stdout)["status"]
+            items = (*state["initContainerStatuses"], *state["containerStatuses"])
+            return next(item for item in items if item["name"] == container)
+
+        before = status()["restartCount"]
+        self.run(f"kubectl exec {pod} --container {container} -- sh -c 'kill 1'", check=False)
+        wait_until(lambda: (now := status())["restartCount"] > before and now["ready"], f"{container} has restarted")
+
+    def probe(self, tool: str) -> PermitProbe:
+        """Return a client in the second agent's pod."""
+        python = f"kubectl exec --stdin deployment/{BYSTANDER} --container agent -- python"
+        return PermitProbe(self.workstation, python, SOCKET, agent=BYSTANDER, tool=tool, env=self.environment)
+
     def service_account_token(self, agent: str, audience: str = f"$(jq -r .audience {AGENT}.json)") -> str:
         """Return a token for an agent's pod, with the shortest lifetime that Kubernetes allows."""
         binding = f"--bound-object-kind Pod --bound-object-name {self.pod(agent)['metadata']['name']}"
@@ -106,11 +149,30 @@ class Administrator:
 
 @dataclass(frozen=True)
 class Deployment:
-    """The administrators of the issuer, of each voter, and of the agents."""
+    """The administrators of the issuer, of each voter, and of the agents, and the approver's phone and chat."""
 
     issuer: Administrator
     voters: dict[str, Administrator]
     agents: Administrator
+    cluster_id: str
+    phone: Phone
+    chat: Process
+
+    def review(self) -> None:
+        """Make a call that needs a review, wait for its notification, and allow it on the phone."""
+        request = f"kubectl exec --stdin deployment/{AGENT} -- python - {secrets.token_hex(4)}"
+        proposal = wait_until(lambda: self.request(f"{request} 1"), "the call is in review")
+        assert re.fullmatch(PROPOSAL_ID, proposal)
+        link = re.compile(rf"{CONSOLE_HOST}/\S*{proposal}")
+        wait_until(lambda: link.search(self.chat.output()), f"a notification links to {proposal}")
+        wait_until(lambda: self.phone.approve(proposal), f"the console offers {proposal}")
+        assert self.request(f"{request} 60") == "allowed"
+
+    def request(self, command: str) -> str:
+        """Run `REQUEST_REVIEW`. A failed call is an assertion error, so that `wait_until` does not repeat it."""
+        result = self.agents.run(command, stdin=REQUEST_REVIEW, check=False)
+        assert result.code == 0, result.stderr
+        return result.stdout.strip()
 
     def each_voter(self, action: Callable[[Administrator], Steps], names: Sequence[str] = VOTERS) -> list[Steps]:
         with ThreadPoolExecutor() as pool:
@@ -130,8 +192,13 @@ class Deployment:
         heading = "4. Release the agent"
         self.approve(self.voters["node-1"].follow(heading, 0).find(f"^{PROPOSAL_ID}$"), heading, 1)
         self.agents.follow(heading, 2)
+        self.wait_for_agent()
+
+    def wait_for_agent(self) -> None:
+        """Wait until the agent has one pod, whose latest call was allowed."""
         self.agents.pod(AGENT)
-        wait_until(lambda: self.agents.run(f"kubectl logs deployment/{AGENT} | grep allowed"), "it has a permit")
+        latest = f"kubectl logs deployment/{AGENT} --tail 1"
+        wait_until(lambda: self.agents.run(latest).stdout.startswith("allowed"), "the agent has a permit")
 
     def join_with(self, token: str) -> Result:
         """Try to join as the agent with a service account token, from a voter's pod."""
@@ -176,9 +243,58 @@ def approvals(voter: Administrator, proposal: str) -> list[str]:
     return sorted(vote["voter_id"] for vote in votes if vote["value"] == "approve")
 
 
+@contextlib.contextmanager
+def vanished(voter: Administrator, kubernetes: Kubernetes) -> Iterator[None]:
+    """Remove a voter for the duration of the block. As after a power loss, its connections time out."""
+    pod = kubernetes.get(f"pod acp-node-1 --namespace {voter.namespace}")["status"]["podIP"]
+    service = kubernetes.get(f"service acp-node-1 --namespace {voter.namespace}")["spec"]["clusterIP"]
+
+    def change_rules(action: str) -> None:
+        for node in kubernetes.nodes:
+            for match in (f"--source {pod}", f"--destination {service}"):
+                node.run(f"iptables --table raw {action} PREROUTING {match} --jump DROP")
+
+    change_rules("--insert")
+    try:
+        voter.run("kubectl scale statefulset/acp-node --replicas 0; kubectl delete pod acp-node-1 --ignore-not-found")
+        yield
+    finally:
+        change_rules("--delete")
+        voter.run("kubectl scale statefulset/acp-node --replicas 1; kubectl rollout status statefulset/acp-node")
+
+
+def enroll_phone(issuer: Administrator, voter: Administrator, kubernetes: Kubernetes) -> Phone:
+    """Serve the console, and enroll a phone that verifies its web server certificate."""
+    issuer.run(
+        f"openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=console -addext subjectAltName=DNS:{CONSOLE_HOST}"
+        " -keyout console.key -out console.crt; cp console.crt /share/agents-console.crt"
+    )
+    issuer.follow("3. Serve the console", page=CLUSTER_GUIDE, ORIGIN=f"https://{CONSOLE_HOST}")
+    phone = Phone(HostBrowser(kubernetes.control, f"https://{CONSOLE_HOST}", "--cacert /share/agents-console.crt"))
+    heading = "4. Enroll an approver's phone"
+    screen = {"invite alice": "invite alice | tee screen"}
+    with ThreadPoolExecutor() as pool:
+        invitation = pool.submit(issuer.guides[CLUSTER_GUIDE].run, heading, blocks=[0], replace=screen)
+        link = wait_until(lambda: issuer.run("grep ^https screen").stdout.strip(), "the invitation is on the screen")
+        assert phone.scan(link) in invitation.result().output
+    voter.follow(heading, 1, page=CLUSTER_GUIDE)
+    return phone
+
+
 @pytest.fixture(scope="module")
-def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str], checkout: str) -> Deployment:
-    """A cluster of four `voter` releases, and the running agent."""
+def chat(kubernetes: Kubernetes) -> Iterator[Process]:
+    """A server on port 8000 of the control plane's host, which prints each notification."""
+    program = (SCRIPTS / "print_webhooks.py").read_text(encoding="utf-8")
+    server = kubernetes.control.start(f"python3 -c {shlex.quote(program)} 8000")
+    yield server
+    server.stop()
+
+
+@pytest.fixture(scope="module")
+def deployment(
+    kubernetes: Kubernetes, image: str, namespace: Callable[..., str], checkout: str, chat: Process
+) -> Deployment:
+    """A cluster of one voter, with an approver and the running agent."""
     kubernetes.workstation.run(f"docker tag {image} {REGISTRY}/{image}")
     kubernetes.load_image(f"{REGISTRY}/{image}")
 
@@ -188,19 +304,24 @@ def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str]
     issuer = administrator("issuer", ISSUER_ADDRESS=service_address("acp-issuer", "agents-issuer", 7443))
     addresses = {name: service_address("acp-node-1", f"agents-{name}", 7001) for name in VOTERS}
     voters = {name: administrator(name, NAME=name, ADDRESS=addresses[name]) for name in VOTERS}
-    deployment = Deployment(issuer, voters, administrator("pods"))
+    first = voters["node-1"]
 
     # With this lifetime, the second agent's sidecar renews its certificate several times during the tests.
     lifetime = {"mode=issuer": "mode=issuer --set issuer.certificateLifetime=4m"}
     issuer.guides[CLUSTER_GUIDE].run("1. Install the issuer", replace=lifetime, timeout=600)
-    kubernetes.workstation.write(f"{checkout}/limit.json", json.dumps({"node": {"files": POLICY}}))
-    policy = {"mode=voter": "mode=voter --values limit.json"}
-    deployment.each_voter(lambda voter: voter.guides[CLUSTER_GUIDE].run("2. Install each voter", replace=policy))
-    compare = "3. Compare the cluster ID"
-    logs = deployment.each_voter(lambda voter: voter.follow(compare, 0, page=CLUSTER_GUIDE))
-    (cluster_id,) = {log.find(r"Cluster ID: (\S+)") for log in logs}
-    deployment.each_voter(lambda voter: voter.follow(compare, 1, page=CLUSTER_GUIDE, CLUSTER_ID=cluster_id))
+    values = yaml.safe_load(dict(code_blocks(DOCS / CLUSTER_GUIDE))["yaml"])
+    values["node"]["files"][f"{AGENT}.toml"] += CREDITS
+    values["node"]["files"]["bystander.toml"] = BYSTANDER_POLICY
+    kubernetes.workstation.write(f"{checkout}/voter.yaml", json.dumps(values))
+    cluster_id = first.follow("2. Install the voter", page=CLUSTER_GUIDE).find(r"Cluster ID: (\S+)")
+    phone = enroll_phone(issuer, first, kubernetes)
+    settings = f'urls = ["json://{kubernetes.control.address}:8000"]\nconsole = ["https://{CONSOLE_HOST}"]\n'
+    kubernetes.workstation.write(f"{checkout}/notify.toml", settings)
+    issuer.follow("Send notifications", page=CLUSTER_GUIDE)
+    first.follow("Back up", 0, page=CLUSTER_GUIDE)
+    issuer.follow("Take the root CA offline", page=CLUSTER_GUIDE)
 
+    deployment = Deployment(issuer, voters, administrator("pods"), cluster_id, phone, chat)
     issuer.follow(ADMIT, NAMESPACE=deployment.agents.namespace)
     assert "allowed: read_ticket" in deployment.agents.follow("2. Start the agent").output
     return deployment
@@ -214,8 +335,7 @@ def bystander(deployment: Deployment) -> Iterator[PermitProbe]:
     deployment.issuer.guides[AGENT_GUIDE].run(ADMIT, replace=rename, env={"NAMESPACE": agents.namespace})
     rename["sed -e"] = f"sed -e s/{AGENT}/{BYSTANDER}/g -e"
     agents.guides[AGENT_GUIDE].run("2. Start the agent", replace=rename, timeout=600)
-    python = f"kubectl exec --stdin deployment/{BYSTANDER} --container agent -- python"
-    with PermitProbe(agents.workstation, python, SOCKET, agent=BYSTANDER, env=agents.environment) as probe:
+    with agents.probe("read_file") as probe:
         yield probe
     print(f"{BYSTANDER} got {probe.granted} permits, and {len(probe.refusals)} refusals")
 
@@ -243,6 +363,65 @@ def test_join_with_another_service_account_or_audience_is_refused(deployment: De
         agents.service_account_token(AGENT, "https://kubernetes.default.svc"),
     ):
         assert f"[{TokenMismatchError.reason}]" in deployment.join_with(token).stderr
+
+
+def test_one_voter_has_reviews_backups_and_allows_a_drain(deployment: Deployment) -> None:
+    voter = deployment.voters["node-1"]
+    assert len(voter.acp("status")["voters"]) == 1
+    deployment.review()
+
+    voter.follow("Back up", 1, page=CLUSTER_GUIDE)
+    deployment.issuer.follow("Back up", 2, page=CLUSTER_GUIDE)
+    voter.run("ls backups/node-1-*Z.backup; helm test acp")
+    assert f"ok tcp://{CONSOLE_HOST}:443" in deployment.issuer.run("helm test acp --logs").stdout
+    voter.run("kubectl wait pdb/acp-node --for 'jsonpath={.status.disruptionsAllowed}=1'")
+
+
+def test_growth_to_four_voters_fails_no_call_and_keeps_the_limit(deployment: Deployment) -> None:
+    heading = "Add a voter"
+    first = deployment.voters["node-1"]
+    # Unlike the other probe's calls, a call under a limit needs a block.
+    with deployment.agents.probe("charge") as limited:
+        for count, name in enumerate(VOTERS[1:], 1):
+            new = deployment.voters[name]
+            deployment.issuer.follow(heading, 0, page=CLUSTER_GUIDE, NAME=name)
+            log = new.follow(heading, 1, page=CLUSTER_GUIDE, CLUSTER_ID=deployment.cluster_id)
+            proposal = log.find(PROPOSAL_ID)
+            assert log.find(r"^Key: (\S+)") in first.run(f"kubectl exec acp-node-1 -- acp show {proposal}").stdout
+            for voter in VOTERS[: min(count, 2)]:
+                deployment.voters[voter].follow(heading, 2, page=CLUSTER_GUIDE, PROPOSAL=proposal)
+            new.follow(heading, 3, page=CLUSTER_GUIDE)
+            limited.wait_for_grants(2)
+        status = first.follow("Check the cluster", page=CLUSTER_GUIDE, CLUSTER_ID=deployment.cluster_id)
+
+    assert limited.refusals == []
+    assert "Healthy: 4 of 4 nodes online" in status.output
+    limits = deployment.voters["node-4"].run("kubectl exec acp-node-1 -- acp policy limits").stdout
+    assert re.search(rf"^charge.* {limited.granted} ", limits, re.MULTILINE)
+
+
+def test_grown_cluster_without_its_first_voter_keeps_working_also_after_restarts(
+    deployment: Deployment, kubernetes: Kubernetes
+) -> None:
+    agents = deployment.agents
+    with agents.probe("charge") as limited, vanished(deployment.voters["node-1"], kubernetes):
+        end = time.monotonic() + OUTAGE_SECONDS
+        while time.monotonic() < end:
+            deployment.review()
+            limited.wait_for_grants(20)
+        assert agents.pod(AGENT)["status"]["containerStatuses"][0]["restartCount"] == 0
+
+        for service in ("issuer", "console", "notifier"):
+            deployment.issuer.restart(f"acp-{service}-0", service)
+        agents.restart(agents.pod(AGENT)["metadata"]["name"], "sidecar")
+        deployment.wait_for_agent()
+        deployment.review()
+
+        # A new pod has only what the issuer sends, and the genesis file names only the lost voter.
+        agents.follow("4. Release the agent", 2)
+        deployment.wait_for_agent()
+        deployment.review()
+    assert limited.refusals == []
 
 
 def test_issuer_container_cannot_read_the_root_ca(deployment: Deployment) -> None:
@@ -323,7 +502,7 @@ def test_five_replicas_share_one_limit_and_one_quarantine(deployment: Deployment
     wait_until(lambda: sum(is_agent_running(kubernetes, pod) for pod in pods) == 5, "five agents are running")
     assert agents.run("kubectl get secrets,persistentvolumeclaims --output name").stdout == ""
 
-    runs = [agents.run(f"kubectl exec -i {pod['metadata']['name']} -- python", stdin=REQUEST_REFUNDS) for pod in pods]
+    runs = [agents.run(f"kubectl exec -i {pod['metadata']['name']} -- python", stdin=REQUEST_CREDITS) for pod in pods]
     assert [outcome for run in runs for outcome in run.stdout.split()] == ["allowed"] * 7 + ["denied"] * 3
 
     deployment.approve(deployment.voters["node-1"].acp(f"propose quarantine {AGENT}")["id"], "4. Release the agent", 1)
@@ -332,7 +511,7 @@ def test_five_replicas_share_one_limit_and_one_quarantine(deployment: Deployment
 
     agents.follow(SCALE, 1)
     deployment.release()
-    assert agents.run(f"kubectl exec -i deployment/{AGENT} -- python", stdin=REQUEST_REFUNDS).stdout == "denied\n" * 2
+    assert agents.run(f"kubectl exec -i deployment/{AGENT} -- python", stdin=REQUEST_CREDITS).stdout == "denied\n" * 2
 
 
 def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Deployment, image: str) -> None:
@@ -425,7 +604,7 @@ def test_voter_whose_volume_is_lost_is_replaced_with_one_command_and_the_votes(d
 
 
 def test_voter_publishes_the_status_list_with_a_viewers_token(deployment: Deployment) -> None:
-    heading = "4. Publish the status list"
+    heading = "Publish the status list"
     voter = deployment.voters["node-1"]
     deployment.issuer.follow(heading, 0, page=CLUSTER_GUIDE, NAME="node-1")
     voter.follow(heading, 1, page=CLUSTER_GUIDE)
@@ -440,7 +619,8 @@ def test_join_with_an_expired_token_is_refused_while_a_pod_keeps_renewing(
     wait_until(lambda: time.time() > expires, "the token has expired", 600)
 
     assert f"[{TokenExpiredError.reason}]" in deployment.join_with(early_token).stderr
-    assert deployment.issuer.run("kubectl logs acp-issuer-0").stdout.count(f"of {BYSTANDER}, key:") >= 3
+    log = deployment.issuer.run("kubectl logs acp-issuer-0 --previous; kubectl logs acp-issuer-0").stdout
+    assert log.count(f"of {BYSTANDER}, key:") >= 3
 
 
 def test_guide_has_no_block_that_the_tests_skip(deployment: Deployment) -> None:

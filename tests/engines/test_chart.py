@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from tests.engines.lab import IMAGE, REGISTRY, Guide, Host, Kubernetes, PermitProbe, wait_until
-from tests.engines.lab.commands import Result
+from tests.engines.lab.commands import SCRIPTS, Result
 from tests.engines.lab.guide import Steps
 
 from replication.crypto import pki
@@ -28,6 +28,7 @@ NAMESPACE = "chart-trial"
 AGENTS_NAMESPACE = "chart-agents"
 CHART = "deploy/helm/agent-consensus"
 PATIENCE_SECONDS = 400
+TITLES = ("On your workstation", "As the issuer's administrator", "As each voter's administrator")
 
 USER = 1_000_680_000
 """A user ID such as OpenShift assigns: the image does not know it, and its primary group is root."""
@@ -48,21 +49,16 @@ INITIAL_VALUES = {
 
 ELSEWHERE = {
     "1. Install the issuer",
-    "2. Install each voter",
-    "3. Compare the cluster ID",
-    "4. Publish the status list",
+    "2. Install the voter",
+    "3. Serve the console",
+    "4. Enroll an approver's phone",
+    "Add a voter",
+    "Check the cluster",
+    "Publish the status list",
 }
 """The headings that test_agents.py runs."""
 
-WEBHOOK = """
-import http.server
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_POST(self):
-        print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
-        self.send_response(200)
-        self.end_headers()
-http.server.HTTPServer(("", 8000), Handler).serve_forever()
-"""
+WEBHOOK = (SCRIPTS / "print_webhooks.py").read_text(encoding="utf-8")
 
 SOCKET = "unix:/tmp/sidecar.sock"
 
@@ -128,7 +124,7 @@ def release(kubernetes: Kubernetes, checkout: str, namespace: Callable[..., str]
     env = {"KUBECONFIG": kubernetes.credentials(namespace(NAMESPACE)), "REGISTRY": registry}
     env["IMAGE"] = f"{registry}/{IMAGE}"
     workstation.write(f"{checkout}/initial.json", json.dumps(INITIAL_VALUES))
-    with Guide("operate/kubernetes.md", {"On your workstation": [workstation]}, cwd=checkout, env=env) as guide:
+    with Guide("operate/kubernetes.md", dict.fromkeys(TITLES, (workstation,)), cwd=checkout, env=env) as guide:
         installed = Release(workstation, guide, checkout, env)
         installed.follow("Build the image")
         installed.follow("Install a trial cluster", blocks=[0], replace={"--wait": "--wait --values initial.json"})
@@ -149,7 +145,7 @@ def in_client(release: Release, kubernetes: Kubernetes, namespace: Callable[...,
         "terminationGracePeriodSeconds": 1,
         "initContainers": [{**common, "name": "join", "command": ["acp", "join", token.strip(), "--dir=crew"]}],
         "containers": [
-            {**common, "name": "client", "command": ["python", "-c", WEBHOOK]},
+            {**common, "name": "client", "command": ["python", "-c", WEBHOOK, "8000"]},
             {**common, "name": "sidecar", "command": ["acp", "sidecar", "--dir=crew", f"--agent=crew={SOCKET}"]},
         ],
         "volumes": [{"name": name, "emptyDir": {}} for name in ("data", "tmp")],
@@ -451,7 +447,7 @@ def test_publisher_with_lost_volume_is_readmitted(release: Release) -> None:
 
 
 def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
-    release.follow("Back up", blocks=[1])
+    release.follow("Back up", blocks=[2])
     release.run("kubectl delete pvc data-acp-issuer-0 --wait=false; kubectl delete pod acp-issuer-0")
     release.wait_for_log("acp-issuer-0", "prepare", "(Restore the issuer)")
     release.follow("Restore the issuer", env={"GENERATION": "2"})

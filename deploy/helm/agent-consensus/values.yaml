@@ -6,8 +6,9 @@
 # Required. Selects what the release contains:
 #   trial   The issuer, four voters, the publisher and the console. It tolerates crashes only, because the
 #           administrator of the namespace controls every voter.
-#   issuer  Only the issuer, which gives TLS certificates to `voter` releases and to other hosts.
-#   voter   One voter. Install each voter under a different administrator.
+#   issuer  The issuer, which gives TLS certificates to `voter` releases and to other hosts. The console and the
+#           notifier also belong in this release, so that they depend on no single voter.
+#   voter   One voter. One such release is a working cluster. Four, under different administrators, tolerate a fault.
 mode: ""
 
 image:
@@ -40,7 +41,7 @@ podAnnotations: {}
 # `notifier`.
 #
 # A workload's own nodeAffinity, podAffinity or podAntiAffinity replaces the one here. Unless you set a podAntiAffinity,
-# voters prefer machines and zones that have no other voter.
+# voters prefer machines and zones that have no other voter, and then machines without the issuer, console or notifier.
 affinity: {}
 # More volumes, in the format of a pod's `volumes`. A workload gets these and its own.
 extraVolumes: []
@@ -78,7 +79,7 @@ voter:
   # Required. The HOST:PORT at which the other voters and the agents reach this voter. The audit log records it,
   # so a change also needs the voters' approval of `acp admin voters replace NAME --address HOST:PORT`.
   address: ""
-  # The cluster ID, once the founders have compared it. The release's pods then refuse any other cluster, and a founder
+  # The cluster ID, from a founder's own log. The release's pods then refuse any other cluster, and a founder
   # whose volume is lost can join again without a copy of the genesis file.
   clusterId: ""
   # The Service behind `address`. It uses the address's port, which is also the node port of a NodePort Service.
@@ -112,6 +113,7 @@ node:
   # Enlarge it before you raise the voting rule `audit_log_mib` or the setting `archive_mib`.
   storage: ""
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
+  # The budget ignores other releases, so by default a drain also evicts a cluster's only voter.
   # maxUnavailable: 1
 
 # Scheduled backups of each node to a second volume. Modes: trial and voter.
@@ -131,7 +133,7 @@ backup:
 
 # The service that issues and renews TLS certificates. Modes: trial and issuer.
 issuer:
-  # Required in mode issuer, and not used in mode trial. The names of the founding voters.
+  # Required in mode issuer, and not used in mode trial. The names of the founding voters. Do not add later voters.
   founders: []
   # The name of the cluster. Default: the release's name.
   clusterName: ""
@@ -165,12 +167,12 @@ issuer:
   resources: {}
 
 # The publisher, the console and the notifier each have their own volume and their own viewer certificate.
-# Modes: trial and voter. In mode trial, the chart creates their join tokens. In mode voter, a service runs if its
+# In the modes trial and issuer, the chart creates their join tokens. In mode voter, a service runs if its
 # `tokenSecret` names a Secret whose key `token` contains a join token for the role viewer.
 
 # Serves the status list at http://RELEASE-publisher:8080, without authentication.
 publisher:
-  # Mode: trial. Default: true.
+  # Modes: trial and issuer. Default: true in mode trial.
   # enabled: true
   # Mode: voter.
   tokenSecret: ""
@@ -183,7 +185,7 @@ publisher:
 
 # The web console. By default it is read-only, and you reach it with `kubectl port-forward` and a sign-in link.
 console:
-  # Mode: trial. Default: true.
+  # Modes: trial and issuer. Default: true in mode trial.
   # enabled: true
   # Mode: voter.
   tokenSecret: ""
@@ -211,8 +213,8 @@ notifier:
 networkPolicy:
   # Default: true.
   # enabled: true
-  # The sources that may reach the ports with TLS: the voters, the issuer and a shared console. Include the other
-  # voters. Default: any source, so that agents in other namespaces and clusters can connect.
+  # The sources that may reach the ports with TLS: the voters, the issuer and a shared console. Include the agents,
+  # the approvers and the pods of all other releases, and add a new voter before it joins. Default: any source.
   clients: []
   # The sources that may download the status list. Default: all pods of this Kubernetes cluster.
   # Required if the publisher's Service has the type NodePort or LoadBalancer.

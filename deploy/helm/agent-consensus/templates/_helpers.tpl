@@ -61,7 +61,10 @@ annotations:
 
 {{- define "acp.extraMounts" }}{{ include "acp.extra" (merge (dict "key" "extraVolumeMounts") .) }}{{ end }}
 
-{{/* A voter avoids the machines and zones of all other voters in this Kubernetes cluster, whatever their release. */}}
+{{/*
+A voter avoids the machines and zones of all other voters in this Kubernetes cluster, whatever their release. With less
+weight, it avoids the machines of the services that have only one pod, so that they do not fail with it.
+*/}}
 {{- define "acp.voterAffinity" -}}
 podAntiAffinity:
   preferredDuringSchedulingIgnoredDuringExecution:
@@ -73,6 +76,13 @@ podAntiAffinity:
         labelSelector:
           matchLabels: {app.kubernetes.io/name: agent-consensus, app.kubernetes.io/component: node}
     {{- end }}
+    - weight: 10
+      podAffinityTerm:
+        topologyKey: kubernetes.io/hostname
+        namespaceSelector: {}
+        labelSelector:
+          matchLabels: {app.kubernetes.io/name: agent-consensus}
+          matchExpressions: [{key: app.kubernetes.io/component, operator: In, values: [issuer, console, notifier]}]
 {{- end }}
 
 {{/* The fields that all pods share. */}}
@@ -194,8 +204,9 @@ spec:
 {{- $enabled := list }}
 {{- range $component := list "publisher" "console" "notifier" }}
   {{- $values := get $.Values $component }}
-  {{- $inTrial := ternary $values.configSecret (dig "enabled" true $values) (eq $component "notifier") }}
-  {{- if or (and (eq $.Values.mode "trial") $inTrial) (and (eq $.Values.mode "voter") $values.tokenSecret) }}
+  {{- $isEnabled := dig "enabled" (eq $.Values.mode "trial") $values }}
+  {{- $withIssuer := ternary $values.configSecret $isEnabled (eq $component "notifier") }}
+  {{- if ternary $values.tokenSecret $withIssuer (eq $.Values.mode "voter") }}
     {{- $enabled = append $enabled $component }}
   {{- end }}
 {{- end }}

@@ -24,7 +24,7 @@
 {{- end }}
 {{- $unused := dict
   "trial" (list "voter" "issuer.founders" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret")
-  "issuer" (list "voter" "node" "backup" "publisher" "console" "notifier" "networkPolicy.nodeEgress")
+  "issuer" (list "voter" "node" "backup" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret" "networkPolicy.nodeEgress")
   "voter" (list "issuer" "publisher.enabled" "console.enabled") }}
 {{- range $path := get $unused $values.mode }}
   {{- $value := $values.AsMap }}
@@ -39,7 +39,7 @@
     {{- fail (printf "Two workloads share a tokenSecret in %v. A join token works once, so give each workload its own Secret." $tokens) }}
   {{- end }}
 {{- else if eq $values.mode "issuer" }}
-  {{- include "acp.require" (dict "path" "issuer.founders" "value" $values.issuer.founders "advice" "List the names of the founding voters, such as {node-1,node-2,node-3,node-4}.") }}
+  {{- include "acp.require" (dict "path" "issuer.founders" "value" $values.issuer.founders "advice" "List the names of the founding voters, such as {node-1}. You can add voters later.") }}
 {{- end }}
 {{- if $values.image.digest }}
   {{- include "acp.rejectIfSet" (dict "path" "image.tag" "value" $values.image.tag "reason" "with image.digest") }}
@@ -212,7 +212,7 @@ issuer.recovery: {{ and .Values.issuer.recovery (sha256sum .Values.issuer.recove
   {{- range $path, $value := include "acp.fixedValues" . | fromYaml }}
     {{- $previous := get $installed.data $path }}
     {{- if ne $previous $value }}
-      {{- fail (printf "%s cannot change from %q to %q after installation. Restore the value. To change the voters or the voting rules, create a proposal with `acp admin`." $path $previous $value) }}
+      {{- fail (printf "%s cannot change from %q to %q after installation. Restore the value. To add a voter, install a `voter` release with a new join token. For other changes to the voters or the voting rules, create a proposal with `acp admin`." $path $previous $value) }}
     {{- end }}
   {{- end }}
 {{- end }}

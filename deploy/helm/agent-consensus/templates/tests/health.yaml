@@ -33,6 +33,9 @@ spec:
         {{- if include "acp.hasIssuer" . }}
         - tcp://{{ include "acp.issuerAddress" . }}
         {{- end }}
+        {{- with .Values.console.origin }}
+        - tcp://{{ include "acp.host" (dict "root" $ "name" "console") }}:{{ include "acp.port" . }}
+        {{- end }}
         {{- if has "publisher" (include "acp.viewers" . | fromJsonArray) }}
         - http://{{ include "acp.host" (dict "root" . "name" "publisher") }}:8080/head.json
         {{- end }}
