@@ -396,8 +396,8 @@ def test_growth_to_four_voters_fails_no_call_and_keeps_the_limit(deployment: Dep
 
     assert limited.refusals == []
     assert "Healthy: 4 of 4 nodes online" in status.output
-    limits = deployment.voters["node-4"].run("kubectl exec acp-node-1 -- acp policy limits").stdout
-    assert re.search(rf"^charge.* {limited.granted} ", limits, re.MULTILINE)
+    limits = deployment.voters["node-4"].acp("policy limits")["limits"]
+    assert sum(int(limit["used"]) for limit in limits) == limited.granted
 
 
 def test_grown_cluster_without_its_first_voter_keeps_working_also_after_restarts(
