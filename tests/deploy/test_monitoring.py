@@ -302,6 +302,7 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
 
 
 MORE_CASES: Final[dict[str, tuple[str, bool, Series]]] = {
+    "only voter": ("AcpQuorumAtRisk", False, dict.fromkeys(cluster(NODES[:1]), "1x60")),
     "steady denials": ("AcpDenialSpike", False, denials("0+50x60")),
     "first denials": ("AcpDenialSpike", True, denials("_x26 0+20x30")),
     "one old call": ("AcpReviewBacklog", True, per_node("acp_pending_call_age_seconds", "0+60x60")),
