@@ -1,18 +1,16 @@
-# A cluster of four voters on one machine, FOR EVALUATION ONLY. Anyone with access to Docker on this machine can cast
-# all four votes. The guide is deploy/docs/operate/compose.md.
+# The services of one Linux host. Every host of a cluster uses this file, whether the cluster has one voter or four.
+# COMPOSE_PROFILES in the file .env selects the host's services. The guide is deploy/docs/operate/compose.md.
 #
-#     docker compose up --build --wait
-#     docker compose exec client acp status
-#
-# Each service generates its private keys on its own volume, and can read only its own join token.
+# Each service generates its private keys on its own volume, and can read only its own join token and secrets.
 
 name: agent-consensus
 
-# A service waits for its token and for the issuer by itself, so only the issuer has `depends_on`. With a dependency,
-# `up --no-deps` changes a service's configuration hash, and the next `up` then recreates all such services at once.
+# A service waits for its token and for the issuer by itself, because the issuer may be on another host.
 x-container: &container
   image: ${ACP_IMAGE:-agent-consensus:0.3.0}
   pull_policy: never
+  # A voter has the same address for every host and container, and the host's firewall applies to its port.
+  network_mode: host
   init: true
   read_only: true
   tmpfs: [/tmp]
@@ -21,40 +19,32 @@ x-container: &container
   restart: unless-stopped
   logging: {driver: local}
 
-# The start period covers the time in which the founders wait for each other.
+# The start period covers the time in which the services wait for each other.
 x-health: &health
   interval: 5s
   timeout: 5s
   start_period: 5m
 
-# On a volume that has already joined, `acp join` needs neither the issuer nor a valid token.
-x-node: &node
+# The entry point joins the cluster, and then runs the service's command. The join token comes from .env, or else from
+# the service `setup`. On a volume that has already joined, `acp join` needs neither the issuer nor a valid token.
+x-member: &member
   <<: *container
-  command:
+  entrypoint:
     - sh
     - -ec
     - |
-      acp join --wait --trust-issuer --token-file /token/token --dir "$$ACP_NODE_DIR" \
-          --address "$$HOSTNAME:7001" --listen 0.0.0.0:7001 --settings /config/node.toml
-      exec acp node run
-  environment: {ACP_NODE_DIR: /var/lib/acp/node}
-  healthcheck: {<<: *health, test: [CMD, acp-probe, "9101", /readyz]}
-  stop_grace_period: 20s
-
-# The entry point joins the cluster, and then runs the service's command.
-x-client: &client
-  <<: *container
-  entrypoint: [sh, -ec, 'acp join --wait --token-file /token/token --dir "$$ACP_DIR"; exec "$$@"', sh]
-  environment: {ACP_DIR: /var/lib/acp/client}
+      file=/token/token
+      if [ -n "$$JOIN_TOKEN" ]; then file=/tmp/token; echo "$$JOIN_TOKEN" > $$file; fi
+      acp join --wait --token-file $$file --dir "$${ACP_NODE_DIR:-$$ACP_DIR}" $$JOIN_OPTIONS
+      exec "$$@"
+    - sh
 
 services:
-  # Creates the certificate authority (CA) and the join tokens, and exits. No other service mounts the root CA's key.
+  # Creates the certificate authority (CA) and the first host's join tokens, and exits. No other service mounts the
+  # root CA's key.
   setup:
     <<: *container
-    build:
-      context: ../..
-      dockerfile: deploy/container/Dockerfile
-    pull_policy: build
+    profiles: [issuer]
     restart: "no"
     network_mode: none
     healthcheck: {disable: true}
@@ -71,8 +61,11 @@ services:
     command:
       - |
         umask 077
-        acp admin issuer create --ca-dir /root-ca/ca --address issuer:7443 --token-dir /root-ca/tokens \
-            --voter node-1 --voter node-2 --voter node-3 --voter node-4
+        agents=$$(printf ' --agent %s' $${ACP_AGENTS:?Set it in .env to the names of your agents.})
+        founding="--rules /config/rules.toml"
+        if [ -e /config/recovery.json ]; then founding="--recovery /config/recovery.json"; fi
+        [ -s /tokens/node/token ] || acp admin issuer create --ca-dir /root-ca/ca --token-dir /root-ca/tokens \
+            --address "$${ACP_ISSUER_HOST:?Set it in .env to a name of this host.}:7443" --voter node-1 $$founding --expires 30d
         deliver() {
             directory=/tokens/$$1
             shift
@@ -80,98 +73,96 @@ services:
             "$$@" > "$$directory/token.part"
             mv "$$directory/token.part" "$$directory/token"
         }
-        for node in node-1 node-2 node-3 node-4; do deliver $$node cat /root-ca/tokens/$$node.token; done
-        deliver client acp admin issuer token admin client
-        deliver console acp admin issuer token operator console
-        deliver sidecar acp admin issuer token enforcer sidecar --agent agent-7 --agent crew
-    environment: &issuer-environment {ACP_ISSUER_DIR: /var/lib/acp/issuer}
+        deliver node cat /root-ca/tokens/node-1.token
+        deliver console acp admin issuer token viewer console-1 --expires 30d
+        deliver notifier acp admin issuer token viewer notifier-1 --expires 30d
+        deliver sidecar acp admin issuer token enforcer agents-1 $$agents --expires 30d
+    environment:
+      ACP_ISSUER_DIR: /var/lib/acp/issuer
+      ACP_ISSUER_HOST: ${ACP_ISSUER_HOST:-}
+      ACP_AGENTS: ${ACP_AGENTS:-}
     volumes:
       - root-ca:/root-ca
       - issuer:/var/lib/acp
-      - node-1-token:/tokens/node-1
-      - node-2-token:/tokens/node-2
-      - node-3-token:/tokens/node-3
-      - node-4-token:/tokens/node-4
-      - client-token:/tokens/client
+      - node-token:/tokens/node
       - console-token:/tokens/console
+      - notifier-token:/tokens/notifier
       - sidecar-token:/tokens/sidecar
+      - ./config:/config:ro,z
 
   issuer:
     <<: *container
+    profiles: [issuer]
     depends_on:
       setup: {condition: service_completed_successfully}
-    command: [acp, service, issue, --listen, "0.0.0.0:7443", --metrics, "0.0.0.0:9101"]
-    environment: *issuer-environment
-    healthcheck: {<<: *health, test: [CMD, acp-probe, "9101", /readyz]}
+    command: [acp, service, issue, --listen, "0.0.0.0:7443", --metrics, "127.0.0.1:9102"]
+    environment: {ACP_ISSUER_DIR: /var/lib/acp/issuer}
+    healthcheck: {<<: *health, test: [CMD, acp-probe, "9102", /readyz]}
     volumes: ["issuer:/var/lib/acp"]
 
-  node-1:
-    <<: *node
-    hostname: node-1
-    volumes: ["node-1:/var/lib/acp", "node-1-token:/token:ro", "./config:/config:ro,z"]
+  node:
+    <<: *member
+    profiles: [voter]
+    command: [acp, node, run]
+    environment:
+      ACP_NODE_DIR: /var/lib/acp/node
+      JOIN_TOKEN: ${ACP_NODE_JOIN_TOKEN:-}
+      JOIN_OPTIONS: --address ${ACP_HOST:-}:7001 --listen 0.0.0.0:7001 --settings /config/node.toml
+    # A new voter is live, but not ready, until the other voters approve it.
+    healthcheck: {<<: *health, test: [CMD, acp-probe, "9101", /livez]}
+    stop_grace_period: 20s
+    volumes: ["node:/var/lib/acp", "node-token:/token:ro", "./config:/config:ro,z"]
 
-  node-2:
-    <<: *node
-    hostname: node-2
-    volumes: ["node-2:/var/lib/acp", "node-2-token:/token:ro", "./config:/config:ro,z"]
+  backup:
+    <<: *container
+    profiles: [backup]
+    depends_on:
+      node: {condition: service_healthy}
+    command: >-
+      acp node backup /backups --every 24h --keep 28 --passphrase-file /secrets/passphrase --metrics 127.0.0.1:9103
+    environment: {ACP_NODE_DIR: /var/lib/acp/node}
+    healthcheck: {<<: *health, test: [CMD, acp-probe, "9103", /healthz]}
+    volumes:
+      - node:/var/lib/acp
+      - ./config:/config:ro,z
+      - ./secrets/backup:/secrets:ro,z
+      - /var/backups/acp:/backups:z
 
-  node-3:
-    <<: *node
-    hostname: node-3
-    volumes: ["node-3:/var/lib/acp", "node-3-token:/token:ro", "./config:/config:ro,z"]
-
-  node-4:
-    <<: *node
-    hostname: node-4
-    volumes: ["node-4:/var/lib/acp", "node-4-token:/token:ro", "./config:/config:ro,z"]
-
-  # Runs acp commands with an administrator's TLS certificate, which cannot cast a vote.
-  client:
-    <<: *client
-    command: [sh, -c, "touch /tmp/joined && exec sleep infinity"]
-    healthcheck: {<<: *health, test: [CMD, test, -e, /tmp/joined]}
-    volumes: ["client:/var/lib/acp", "client-token:/token:ro"]
-
-  # `docker compose logs console` shows the sign-in link.
-  console:
-    <<: *client
-    command: [acp, console, --forwarded, --port, "${ACP_CONSOLE_PORT:-8080}"]
-    ports: ["127.0.0.1:${ACP_CONSOLE_PORT:-8080}:${ACP_CONSOLE_PORT:-8080}"]
-    healthcheck: {<<: *health, test: [CMD, acp-probe, "${ACP_CONSOLE_PORT:-8080}"]}
-    volumes: ["console:/var/lib/acp", "console-token:/token:ro"]
-
-  # Requests permits for `agent-7`, `crew` and their sub-agents. Each agent needs a token from `acp sidecar token`.
+  # Each agent needs a token from `acp sidecar token`.
   sidecar:
-    <<: *client
-    command: [acp, sidecar, --listen, "0.0.0.0:8090"]
-    ports: ["127.0.0.1:${ACP_SIDECAR_PORT:-8090}:8090"]
+    <<: *member
+    profiles: [sidecar]
+    command: [acp, sidecar, --listen, "127.0.0.1:8090", "--console=${ACP_CONSOLE_URL:-}"]
+    environment: {ACP_DIR: /var/lib/acp/client, JOIN_TOKEN: "${ACP_SIDECAR_JOIN_TOKEN:-}"}
     healthcheck: {<<: *health, test: [CMD, acp-probe, "8090", /healthz]}
     volumes: ["sidecar:/var/lib/acp", "sidecar-token:/token:ro"]
 
-  # Sends notifications about missing votes. It starts only on request, after the steps in the guide.
+  console:
+    <<: *member
+    profiles: [console]
+    command: >-
+      acp console --origin=${ACP_CONSOLE_URL:-} --listen 0.0.0.0:8443
+      --tls-cert /secrets/fullchain.pem --tls-key /secrets/privkey.pem
+    environment: {ACP_DIR: /var/lib/acp/client, JOIN_TOKEN: "${ACP_CONSOLE_JOIN_TOKEN:-}"}
+    healthcheck: {<<: *health, test: [CMD, acp-probe, "8443"]}
+    volumes: ["console:/var/lib/acp", "console-token:/token:ro", "./secrets/console:/secrets:ro,z"]
+
   notifier:
-    <<: *container
+    <<: *member
     profiles: [notifier]
-    command: [acp, service, notify]
-    environment: {ACP_DIR: /var/lib/acp/client}
-    healthcheck: {disable: true}
-    volumes: ["notifier:/var/lib/acp"]
+    command: [acp, service, notify, --config, /secrets/notify.toml, --state, /var/lib/acp/notify.state]
+    environment: {ACP_DIR: /var/lib/acp/client, JOIN_TOKEN: "${ACP_NOTIFIER_JOIN_TOKEN:-}"}
+    healthcheck: {<<: *health, test: [CMD, test, -e, client/genesis.json]}
+    volumes: ["notifier:/var/lib/acp", "notifier-token:/token:ro", "./secrets/notifier:/secrets:ro,z"]
 
 volumes:
   root-ca: {}
   issuer: {}
-  node-1: {}
-  node-2: {}
-  node-3: {}
-  node-4: {}
-  client: {}
+  node: {}
   console: {}
-  sidecar: {}
   notifier: {}
-  node-1-token: {}
-  node-2-token: {}
-  node-3-token: {}
-  node-4-token: {}
-  client-token: {}
+  sidecar: {}
+  node-token: {}
   console-token: {}
+  notifier-token: {}
   sidecar-token: {}

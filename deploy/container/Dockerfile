@@ -33,11 +33,13 @@ RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --no-index --wheel-d
 
 FROM ${PYTHON_IMAGE}
 # The base image has no bytecode for the standard library, and a read-only container could never cache it.
+# /state is for the volume of `acp dev`, which runs with the user ID of the host.
 RUN python -m compileall -q -x '/(test|site-packages|idlelib|tkinter|turtledemo)/' \
         "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
     && groupadd --gid 10001 acp \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/acp --no-create-home --shell /usr/sbin/nologin acp \
-    && install -d -o acp -g acp -m 0700 /var/lib/acp
+    && install -d -o acp -g acp -m 0700 /var/lib/acp \
+    && install -d -m 1777 /state
 # Mount a volume here. Processes write only to this directory and to /tmp, so the root file system can be read-only.
 WORKDIR /var/lib/acp
 COPY --from=dependencies /opt/acp /opt/acp

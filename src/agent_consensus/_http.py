@@ -42,7 +42,8 @@ MAX_SOCKET_PATH_BYTES: Final = 103
 BACKLOG_RETRY_SECONDS: Final = 0.05
 """The delay before another attempt to connect to a Unix socket whose backlog is full."""
 
-MAX_IDLE_CONNECTIONS: Final = 64
+MAX_IDLE_CONNECTIONS: Final = 0 if sys.platform == "win32" else 64
+"""Windows keeps none, because asyncio ties a socket to a completion port there, and cannot do that twice."""
 
 IDLE_SECONDS: Final = 120.0
 """The time for which an idle connection is reused. A firewall can drop an older one without telling either side."""

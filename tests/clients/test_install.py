@@ -58,8 +58,9 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_install_page_followed_to_its_end_leaves_no_package_hook_or_state(clone: Path, tmp_path: Path) -> None:
-    # tests/engines/test_image.py runs the block that verifies a release.
-    blocks = [code for _, code in code_blocks(DOCS / "get-started/install.md") if "SHA256SUMS" not in code]
+    # tests/engines/test_image.py runs the block that verifies a release, and test_dev.py there runs the container.
+    page = code_blocks(DOCS / "get-started/install.md")
+    blocks = [code for _, code in page if "SHA256SUMS" not in code and not code.startswith("docker ")]
     install, components, client, tested_versions, upgrade, remove_hook, remove_state, remove_packages = blocks
     shutil.copytree(clone, tmp_path / "origin")
     script = f"""

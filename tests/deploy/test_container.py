@@ -22,7 +22,6 @@ DEPLOY = ROOT / "deploy"
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 DOCKERFILE = (DEPLOY / "container" / "Dockerfile").read_text()
-NODES = ["node-1", "node-2", "node-3", "node-4"]
 
 
 @pytest.fixture(scope="module")
@@ -60,12 +59,13 @@ def test_probe_succeeds_only_for_status_200_or_open_port() -> None:
     assert probe(port) == 1
 
 
-def test_compose_services_are_hardened_and_publish_only_on_loopback(services: dict[str, dict[str, Any]]) -> None:
+def test_compose_services_are_hardened_and_open_only_tls_ports(services: dict[str, dict[str, Any]]) -> None:
     for name, service in services.items():
         assert service["read_only"] is True
         assert service["cap_drop"] == ["ALL"]
         assert service["security_opt"] == ["no-new-privileges:true"]
-        assert all(port.startswith("127.0.0.1:") for port in service.get("ports", ()))
+        assert set(re.findall(r"0\.0\.0\.0\W+(\d+)", str(service))) <= {"7001", "7443", "8443"}
+        assert "--trust-issuer" not in str(service)
         assert name == "setup" or not {"user", "cap_add"} & set(service)
     assert services["setup"]["network_mode"] == "none"
 
@@ -76,9 +76,12 @@ def test_compose_services_share_no_keys_or_tokens(services: dict[str, dict[str, 
         for volume, _, *options in (mount.split(":") for mount in service["volumes"]):
             readers[volume].append(name)
             is_read_only = bool(options) and "ro" in options[0].split(",")
-            assert is_read_only or name in (volume, "setup")
-    assert readers.pop("./config") == NODES
+            assert is_read_only or name in (volume, "setup", "backup")
+    assert readers.pop("./config") == ["setup", "node", "backup"]
+    assert readers.pop("node") == ["node", "backup"]
+    assert readers.pop("/var/backups/acp") == ["backup"]
     assert readers.pop("root-ca") == ["setup"]
     assert readers.pop("issuer") == ["setup", "issuer"]
     for volume, names in readers.items():
-        assert names == (["setup", volume.removesuffix("-token")] if volume.endswith("-token") else [volume])
+        owner = volume.removeprefix("./secrets/").removesuffix("-token")
+        assert names == (["setup", owner] if volume.endswith("-token") else [owner])

@@ -1,192 +1,308 @@
-"""Follow deploy/docs/operate/compose.md on Docker Compose. The tests share one cluster, and run in order."""
+"""Follow deploy/docs/operate/compose.md on five Docker hosts. The tests share one cluster, and run in order."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+import secrets
+import shlex
+import time
+from collections.abc import Iterator, Sequence
 
 import pytest
-from tests.engines.lab import Guide, Host, PermitProbe, wait_until
+from tests.docs.pages import DOCS, code_blocks
+from tests.engines.lab import Guide, Host, Lab, PermitProbe, wait_until
+from tests.engines.lab.browser import HostBrowser
+from tests.support.phone import Phone
 
 from replication.cli.common.main import ExitCode
 
-NODES = ("node-1", "node-2", "node-3", "node-4")
-ENVIRONMENT = {
-    # A kept lab may run other tests at the same time, with the default tag and ports.
-    "ACP_IMAGE": "agent-consensus:compose",
-    "ACP_CONSOLE_PORT": "18080",
-    "ACP_SIDECAR_PORT": "18090",
-}
+PAGE = "operate/compose.md"
+FIRST_ENV, VOTER_ENV, CONSOLE_ENV = (code for language, code in code_blocks(DOCS / PAGE) if language == "ini")
+CLONE = "/root/agent-consensus"
+DIRECTORY = f"{CLONE}/deploy/compose"
+CONSOLE = "console.example.com"
+JOIN_TOKEN = r"^acp1\.\S+"
+ADD_VOTERS = "6. Add three voters"
+MOVE = "7. Move the console and the agents"
+
+OUTAGE_SECONDS = 75
+"""Longer than a status list is valid, so a client that still depends on the first voter fails."""
+
+CHAT = """
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Chat(BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])), flush=True)
+        self.send_response(200)
+        self.end_headers()
+
+HTTPServer(("", 18000), Chat).serve_forever()
+"""
 
 
-@dataclass(frozen=True)
-class Project:
-    """The Compose project of a reader who follows the guide."""
+def compose(host: Host, arguments: str, *, check: bool = True) -> str:
+    return host.run(f"docker compose {arguments}", cwd=DIRECTORY, check=check, timeout=600).stdout.strip()
 
-    host: Host
-    directory: str
-    guide: Guide
 
-    def compose(self, arguments: str, *, check: bool = True) -> str:
-        command = f"docker compose {arguments}"
-        return self.host.run(command, cwd=self.directory, env=ENVIRONMENT, check=check, timeout=600).stdout
+def probe(host: Host) -> PermitProbe:
+    token = compose(host, "exec -T sidecar acp sidecar token crew")
+    python = f"docker compose exec -T --env ACP_SIDECAR_TOKEN={token} sidecar python"
+    return PermitProbe(host, python, "127.0.0.1:8090", agent="crew", cwd=DIRECTORY)
 
-    def probe(self) -> PermitProbe:
-        token = self.compose("exec -T sidecar acp sidecar token crew").strip()
-        python = f"docker compose exec -T --env ACP_SIDECAR_TOKEN={token} sidecar python"
-        return PermitProbe(self.host, python, "127.0.0.1:8090", agent="crew", cwd=self.directory, env=ENVIRONMENT)
+
+def write_env(host: Host, template: str, tokens: Sequence[str]) -> None:
+    host.write(f"{DIRECTORY}/.env", template.replace("acp1...", "{}").format(*tokens))
+
+
+def copy(source: Host, target: Host, paths: str) -> None:
+    target.run("base64 -d | tar -x", cwd=DIRECTORY, stdin=source.output(f"tar -c {paths} | base64", cwd=DIRECTORY))
+
+
+class Team:
+    """The hosts of a team that follows the guide. The phone and the chat service are on the workstation."""
+
+    def __init__(self, workstation: Host, hosts: Sequence[Host]) -> None:
+        *self.voters, self.other = hosts
+        self.first = hosts[0]
+        titles = {"On the first host": [self.first], "On the voters' hosts": self.voters, "On every host": hosts}
+        self.guide = Guide(PAGE, titles, cwd=DIRECTORY)
+        self.phone = Phone(HostBrowser(workstation, f"https://{CONSOLE}:8443", "--cacert /share/compose.pem"))
+        self.chat = workstation.start(f"python3 -c {shlex.quote(CHAT)}")
+
+    def start(self) -> None:
+        write_env(self.first, FIRST_ENV, [])
+        # This terminal opens in the Compose directory, like those on the other hosts.
+        self.guide.run("1. Start the cluster", env={"CDPATH": CLONE}, timeout=600)
+
+    def add_notifier_and_backups(self) -> None:
+        settings = f'urls = ["json://workstation:18000/"]\nconsole = ["https://{CONSOLE}:8443"]\nvote_delay_seconds = 0'
+        self.first.write(f"{DIRECTORY}/notify.toml", settings)
+        self.first.write(f"{DIRECTORY}/passphrase", secrets.token_hex(16))
+        self.guide.run("4. Add notifications and backups")
+        wait_until(lambda: self.first.succeeds("ls /var/backups/acp/*.backup"), "the first backup exists")
 
     def outcomes(self) -> list[str]:
         """Request the guide's two permits, and return their outcomes."""
-        return self.guide.run("2. Request a permit").find_all(r'^\{"outcome":"(\w+)"')
+        return self.guide.run("3. Connect an agent").find_all(r'^\{"outcome":"(\w+)"')
 
-    def wait_for_log(self, service: str, pattern: str) -> str:
-        """Return the first group of a pattern, once it appears in the log of a service."""
-        return wait_until(lambda: re.search(pattern, self.compose(f"logs {service}")), f"{service} logs {pattern}")[1]
+    def review(self, host: Host) -> None:
+        """Make a call on a host, which the phone allows after the notification."""
+        token = compose(host, "exec -T sidecar acp sidecar token agent-7")
+        call = {"tool": "transfer_funds", "arguments": {"amount": 2000}, "conversation": secrets.token_hex(8)}
+        body = json.dumps(call | {"wait_seconds": 1})
+        request = f"curl -sS -H 'Authorization: Bearer {token}' http://127.0.0.1:8090/v1/permit -d '{body}'"
+        seen = len(self.chat.result().stdout)
+        pattern = rf"https://{CONSOLE}:8443/proposals/(prop-\d+)"
+        link = wait_until(lambda: re.search(pattern, host.output(request)), "the call is pending")
+        wait_until(lambda: link[1] in self.chat.result().stdout[seen:], "the notification arrives")
+        wait_until(lambda: self.phone.approve(link[1]), "the phone shows the call")
+        wait_until(lambda: json.loads(host.output(request))["outcome"] == "allowed", "the call is allowed")
+
+    def decide(self, proposal: str, voters: Sequence[Host]) -> None:
+        proposal_id = compose(voters[0], f"exec -T node acp propose {proposal}")
+        for host in voters:
+            compose(host, f"exec node acp vote {proposal_id} approve")
+
+    def add_voter(self, host: Host, token: str, voters: Sequence[Host]) -> None:
+        copy(self.first, host, "config")
+        write_env(host, VOTER_ENV.replace("node-2", f"node-{self.voters.index(host) + 1}"), [token])
+        hosts = {"On the new host": [host], "On the voters' hosts": voters}
+        log = self.guide.run(ADD_VOTERS, blocks=[1], hosts=hosts)
+        proposal = log.find(r"proposed it as (prop-\d+)")
+        assert log.find(r"Key: (\S+)") in compose(self.first, f"exec node acp show {proposal}")
+        self.guide.run(ADD_VOTERS, blocks=[2], hosts=hosts, env={"PROPOSAL": proposal})
+        wait_until_ready(host)
 
     def policies(self) -> list[str]:
         """Return the policy digest of each node that is up."""
-        return re.findall(r"^node-\d .* file (\w+) .* up\b", self.compose("exec client acp status"), re.MULTILINE)
+        return re.findall(r"^node-\d .* file (\w+) .* up\b", compose(self.first, "exec node acp status"), re.MULTILINE)
+
+
+def wait_until_ready(host: Host) -> None:
+    wait_until(lambda: host.run("curl -fsS http://127.0.0.1:9101/readyz"), f"the node on {host.name} is ready")
 
 
 @pytest.fixture(scope="module")
-def project(docker: Host, checkout: str) -> Iterator[Project]:
-    guide = Guide("operate/compose.md", {"On your machine": [docker]}, cwd=checkout, env=ENVIRONMENT)
-    project = Project(docker, f"{checkout}/deploy/compose", guide)
-    remove = "--profile notifier down --volumes"
-    project.compose(remove)  # An interrupted run may have left the project in a kept lab.
+def team(lab: Lab, docker: Host, image: str) -> Iterator[Team]:
+    hosts = [lab.boot_docker(f"compose-{number}", image) for number in range(1, 6)]
+    for number, host in enumerate(hosts, 1):
+        host.copy_source(CLONE)
+        lab.point(f"node-{number}.example.com", host)
+    lab.point(CONSOLE, hosts[0])
+    lab.point("issuer.example.com", hosts[0])
+    hosts[0].run(f"""
+        mkdir -p /media/offline /etc/letsencrypt/live/{CONSOLE}; cd /etc/letsencrypt/live/{CONSOLE}
+        openssl req -x509 -newkey rsa:2048 -noenc -subj /CN={CONSOLE} -keyout privkey.pem -out fullchain.pem
+        cp fullchain.pem /share/compose.pem
+    """)
+    team = Team(docker, hosts)
     try:
-        assert "Healthy: 4 of 4" in guide.run("1. Start the cluster", timeout=900).output
-        yield project
+        team.start()
+        yield team
     finally:
-        print(project.compose("logs --tail 30"))
-        project.compose(remove)
+        team.guide.close()
+        team.chat.stop()
+        for host in hosts:
+            if host.is_running:
+                print(compose(host, "logs --tail 30", check=False))
+            host.destroy()
 
 
-def test_quick_start_grants_and_denies_permits(project: Project) -> None:
-    assert project.outcomes() == ["allowed", "denied"]
-    assert "needs a token" not in project.compose("logs sidecar"), "a health check must not log a refusal"
+def test_one_voter_with_a_phone_takes_six_commands(team: Team) -> None:
+    team.guide.run("2. Enroll a phone", blocks=[0])
+    invitation = team.guide.foreground.pop()
+    link = wait_until(lambda: re.search(r"(https:\S+)\n", invitation.result().stdout), "the link is printed")[1]
+    assert team.phone.scan(link) in invitation.wait().stderr
+    team.guide.run("2. Enroll a phone", blocks=[1])
+    wait_until(lambda: team.phone.open("/").status == 200, "the phone signs in")
+    assert team.guide.commands <= 6
 
 
-def test_console_link_signs_in_once(project: Project) -> None:
-    link = project.guide.run("3. Open the console").find(r"^http://\S+")
-    form, _, secret = link.partition("?")
-    origin = "/".join(link.split("/")[:3])
-    sign_in = f"curl --silent --fail --location --cookie '' --header 'Origin: {origin}' --data '{secret}' {form}"
-    assert "Activity" in project.host.output(sign_in)
-    assert not project.host.succeeds(sign_in)
+def test_one_voter_enforces_notifies_and_follows_the_phone(team: Team) -> None:
+    assert team.outcomes() == ["allowed", "denied"]
+    assert "needs a token" not in compose(team.first, "logs sidecar"), "a health check must not log a refusal"
+    team.add_notifier_and_backups()
+    team.review(team.first)
+    addresses = team.first.output("ss -Hltn | awk '{print $4}'").split()
+    assert {item.rpartition(":")[2] for item in addresses if "127.0.0.1" not in item} == {"7001", "7443", "8443"}
 
 
-def test_up_repeated_succeeds_and_keeps_the_containers(project: Project) -> None:
-    containers = project.compose("ps --quiet")
-    with project.probe() as probe:
-        for _ in range(2):
-            project.compose("up --build --wait")
-        probe.wait_for_grants(2)
-    assert probe.refusals == []
-    assert project.compose("ps --quiet") == containers
+def test_phone_stops_an_agent_with_one_voter(team: Team) -> None:
+    team.phone.stop("agent-7")
+    wait_until(lambda: team.outcomes() == ["denied", "denied"], "the agent is stopped")
 
 
-def test_services_have_neither_root_key_nor_foreign_tokens(project: Project) -> None:
+def test_services_have_neither_root_key_nor_foreign_tokens(team: Team) -> None:
     tokens = set()
-    for service in (*NODES, "client", "console", "sidecar", "issuer"):
+    for service in ("node", "console", "sidecar", "notifier", "issuer"):
         # grep exits with code 1 if nothing matches, as for the issuer, which stores only digests.
-        found = project.compose(f"exec {service} grep -rshoE 'acp1\\.\\S+' /var/lib/acp /token /tmp", check=False)
+        found = compose(team.first, f"exec {service} grep -rshoE 'acp1\\.\\S+' /var/lib/acp /token /tmp", check=False)
         assert len(set(found.split())) == (service != "issuer")
         tokens.update(found.split())
-    assert len(tokens) == len(NODES) + 3
-    root_key = project.compose("run --rm --no-deps --user acp --entrypoint sed setup -n 2,3p /root-ca/ca/ca/ca.key")
-    assert project.compose(f"exec issuer grep -rlF -e '{root_key.split()[-1]}' /var/lib/acp", check=False) == ""
+    assert len(tokens) == 4
+    team.guide.run("5. Take the root CA offline")
+    root_key = team.first.read("/media/offline/ca/ca/ca.key").splitlines()[2]
+    assert not team.first.succeeds(f"grep -rqF -e '{root_key}' /var/lib/docker/volumes")
 
 
-def test_quarantine_needs_votes_from_the_nodes_containers(project: Project) -> None:
-    project.guide.run("4. Quarantine the agent", blocks=[0])
-    wait_until(lambda: project.outcomes()[0] == "denied", "the quarantine is in force")
-    project.guide.run("4. Quarantine the agent", blocks=[1])
-    wait_until(lambda: project.outcomes()[0] == "allowed", "the agent is released")
-    refused = project.compose("exec client acp vote 2 reject --node node-4 --yes || echo exit $?")
-    assert refused.strip() == f"exit {ExitCode.DENIED:d}"
+def test_up_repeated_succeeds_and_keeps_the_containers(team: Team) -> None:
+    containers = compose(team.first, "ps --quiet")
+    with probe(team.first) as calls:
+        compose(team.first, "up --wait")
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
+    assert compose(team.first, "ps --quiet") == containers
 
 
-def test_policy_edit_takes_effect_and_restarts_refuse_no_permit(project: Project) -> None:
-    [old_policy] = set(project.policies())
-    with project.probe() as probe:
-        assert project.guide.run("5. Change the policy", blocks=[0]).find(r'"outcome":"(\w+)"') == "denied"
-        with_json_logs = project.host.read(f"{project.directory}/config/node.toml") + '\n[log]\nformat = "json"\n'
-        project.host.write(f"{project.directory}/config/node.toml", with_json_logs)
-        project.guide.run("5. Change the policy", blocks=[1], timeout=600)
-        probe.wait_for_grants(2)
-    assert probe.refusals == []
-    [new_policy] = set(project.policies())
+def test_successor_from_the_backups_keeps_the_phone(team: Team) -> None:
+    compose(team.first, "down --volumes")
+    team.guide.run("Recover from the loss of the only voter")
+    team.first.run("mv /var/backups/acp /var/backups/old")
+    team.start()
+    team.add_notifier_and_backups()
+    team.decide("release '*' --seen 1", [team.first])
+    wait_until(lambda: team.outcomes() == ["allowed", "denied"], "the restriction has ended")
+    team.review(team.first)
+
+
+def test_down_without_volumes_keeps_the_cluster(team: Team) -> None:
+    compose(team.first, "down")
+    compose(team.first, "up --wait")
+    assert "agent-7" in compose(team.first, "exec node acp proposal list")
+
+
+def test_growth_takes_twelve_commands_and_refuses_no_permit(team: Team) -> None:
+    before = team.guide.commands
+    with probe(team.first) as calls:
+        tokens = team.guide.run(ADD_VOTERS, blocks=[0]).find_all(JOIN_TOKEN)
+        for host, token, votes in zip(team.voters[1:], tokens, (1, 2, 2), strict=True):
+            team.add_voter(host, token, team.voters[:votes])
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
+    assert team.guide.commands - before <= 12
+    assert "4 of 4" in compose(team.first, "exec node acp status")
+
+
+def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
+    # The new sidecar shares the console's host, to save a host.
+    template = CONSOLE_ENV.replace("console,", "sidecar,console,") + "ACP_SIDECAR_JOIN_TOKEN=acp1...\n"
+    write_env(team.other, template, team.guide.run(MOVE, blocks=[0, 3]).find_all(JOIN_TOKEN))
+    copy(team.first, team.other, "secrets/console secrets/notifier")
+    team.guide.run(MOVE, blocks=[1, 2], hosts={"On the new host": [team.other]})
+    lab.point(CONSOLE, team.other)
+    assert set(compose(team.first, "config --services").split()) == {"setup", "issuer", "node", "backup", "sidecar"}
+    team.review(team.other)
+
+
+def test_quarantine_needs_votes_from_the_nodes_containers(team: Team) -> None:
+    for action, outcome in (("quarantine", "denied"), ("release", "allowed")):
+        team.decide(f"{action} agent-7", team.voters[:3])
+        wait_until(lambda: team.outcomes()[0] == outcome, f"the {action} is in force")  # noqa: B023
+    refused = compose(team.other, "exec console acp vote 2 reject --node node-4 --yes || echo exit $?")
+    assert refused == f"exit {ExitCode.DENIED:d}"
+
+
+def test_policy_edit_takes_effect_and_restarts_refuse_no_permit(team: Team) -> None:
+    [old_policy] = set(team.policies())
+    with probe(team.first) as calls:
+        for host in team.voters:
+            host.run("sed -i 's/<= 0/<= 900/' config/policy.toml", cwd=DIRECTORY)
+        team.guide.run("Change the policy")
+        assert team.outcomes() == ["denied", "denied"]
+        for host in team.voters:
+            host.run("cat >>config/node.toml", cwd=DIRECTORY, stdin='\n[log]\nformat = "json"\n')
+            compose(host, "restart node")
+            wait_until_ready(host)
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
+    [new_policy] = set(team.policies())
     assert new_policy != old_policy
-    assert json.loads(project.compose("logs --no-log-prefix --no-color --tail 1 node-4").removeprefix("\x1b[2K"))
+    assert json.loads(compose(team.first, "logs --no-log-prefix --no-color --tail 1 node").removeprefix("\x1b[2K"))
 
 
-def test_killed_node_restarts_without_the_issuer_and_refuses_no_permit(project: Project) -> None:
-    inspect = "docker inspect --format '{{.%s}}' " + project.compose("ps --quiet node-1")
-    with project.probe() as probe:
-        project.compose("stop issuer")
-        project.host.run(f"kill -KILL {project.host.output(inspect % 'State.Pid')}")
-        wait_until(lambda: project.host.output(inspect % "RestartCount") == "1", "Docker restarts node-1")
-        project.compose("up --wait node-1")
-        project.compose("up --wait")
-        probe.wait_for_grants(2)
-    assert probe.refusals == []
+def test_lost_voter_is_replaced_and_refuses_no_permit(team: Team) -> None:
+    lost = team.voters[2]
+    with probe(team.first) as calls:
+        compose(lost, "down --volumes")
+        token = team.guide.run("Replace a lost voter").find(JOIN_TOKEN)
+        team.add_voter(lost, token, [host for host in team.voters if host is not lost])
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
 
 
-def test_lost_volume_is_replaced_with_one_command_and_the_votes(project: Project) -> None:
-    heading = "6. Replace a lost volume"
-    policies = project.policies()
-    with project.probe() as probe:
-        project.guide.run(heading, blocks=[0])
-        digest = project.wait_for_log("node-3", r"readmit node-3 --key (\w+)")
-        assert digest in project.guide.run(heading, blocks=[1]).output
-        project.guide.run(heading, blocks=[2], replace={"DIGEST": digest})
-        proposal = project.wait_for_log("node-3", r"proposed it as (prop-\d+)")
-        shown = project.guide.run(heading, blocks=[3], replace={"PROPOSAL": proposal}).output
-        assert digest[:20] in shown.replace("-", "")
-        assert project.policies() == policies
-        project.compose("stop node-4")  # Each permit now needs the new key.
-        probe.wait_for_grants(3)
-        project.compose("up --wait node-4")
-    assert probe.refusals == []
+def test_killed_node_restarts_without_the_issuer_and_refuses_no_permit(team: Team) -> None:
+    host = team.voters[1]
+    inspect = "docker inspect --format '{{.%s}}' " + compose(host, "ps --quiet node")
+    with probe(team.first) as calls:
+        compose(team.first, "stop issuer")
+        host.run(f"kill -KILL {host.output(inspect % 'State.Pid')}")
+        wait_until(lambda: host.output(inspect % "RestartCount") == "1", "Docker restarts the node")
+        wait_until_ready(host)
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
 
 
-def test_notifier_joins_with_its_own_token_and_delivers(project: Project) -> None:
-    # The notifier's own container receives the webhook.
-    project.host.write(
-        f"{project.directory}/notify.toml", 'urls = ["json://127.0.0.1:8000/hook"]\nvote_delay_seconds = 0\n'
-    )
-    project.guide.run("7. Send notifications (optional)")
-    project.compose("exec --detach notifier sh -c 'python -m http.server 8000 2> /tmp/requests'")
-    wait_until(lambda: project.compose("exec notifier sh -c 'acp-probe 8000 && echo up'"), "the webhook's server is up")
-    project.compose("exec client acp propose quarantine agent-8")
-    wait_until(lambda: "POST /hook" in project.compose("exec notifier cat /tmp/requests"), "a notification arrives")
+def test_clients_outlive_the_first_voter_also_after_a_restart(team: Team) -> None:
+    with probe(team.first) as calls:  # This sidecar joined when the cluster had one voter.
+        compose(team.first, "kill node")
+        end = time.monotonic() + OUTAGE_SECONDS
+        team.review(team.first)
+        while time.monotonic() < end:
+            calls.wait_for_grants(2)
+    assert calls.refusals == []
+    compose(team.first, "restart sidecar")
+    compose(team.other, "restart")
+    compose(team.other, "up --wait")
+    team.review(team.first)
 
 
-def test_down_without_volumes_keeps_the_cluster(project: Project) -> None:
-    project.compose("--profile notifier down")
-    project.compose("up --wait")
-    assert "agent-7" in project.compose("exec client acp show prop-0001")
-    with project.probe():
-        pass
+def test_removal_deletes_the_containers_and_volumes(team: Team) -> None:
+    team.guide.run("Remove the cluster")
+    for host in (*team.voters, team.other):
+        assert host.output("docker volume ls --quiet; docker ps --all --quiet") == ""
 
 
-def test_archive_directory_is_usable_and_copied(project: Project) -> None:
-    project.compose("exec node-1 test -w node/archives")
-    project.guide.run("Copy the archives")
-    assert project.host.succeeds(f"test -d {project.directory}/archives")
-
-
-def test_removal_deletes_the_containers_and_volumes(project: Project) -> None:
-    project.guide.run("8. Remove the cluster")
-    assert (
-        project.host.output("docker volume ls --quiet --filter label=com.docker.compose.project=agent-consensus") == ""
-    )
-    assert project.compose("--profile notifier ps --all --quiet").strip() == ""
-
-
-def test_guide_has_no_block_that_the_tests_skip(project: Project) -> None:
-    assert project.guide.unused() == []
+def test_guide_has_no_block_that_the_tests_skip(team: Team) -> None:
+    assert team.guide.unused() == []

@@ -37,7 +37,7 @@ ENGINE_SECTIONS: Final = {
 REPEATED_SECTIONS: Final = {
     ("upgrade.md", "Upgrade with Helm"): ("kubernetes.md", "Upgrade"),
     ("upgrade.md", "Remove a Helm release"): ("kubernetes.md", "Uninstall"),
-    ("upgrade.md", "Remove a Compose cluster"): ("compose.md", "8. Remove the cluster"),
+    ("upgrade.md", "Remove a Compose cluster"): ("compose.md", "Remove the cluster"),
 }
 """The sections that repeat the commands of a section that `tests/engines` runs, each as a page and a heading."""
 

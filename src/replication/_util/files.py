@@ -246,7 +246,7 @@ def _is_shared(directory: Path, status: os.stat_result) -> bool:
     Sticky directories such as /tmp are safe. Mount points in a container are exempt, because Kubernetes makes a
     container's private volumes world-writable.
     """
-    if status.st_mode & stat.S_ISVTX or (_is_container() and directory.is_mount()):
+    if status.st_mode & stat.S_ISVTX or (is_container() and directory.is_mount()):
         return False
     return _is_writable_by_others(directory, status) and not _is_kubernetes_volume(directory)
 
@@ -267,7 +267,8 @@ def _has_acl(path: Path) -> bool:
         return error.errno != errno.ENOTSUP
 
 
-def _is_container() -> bool:
+def is_container() -> bool:
+    """Return whether this process runs in a container whose image says so."""
     return os.environ.get("ACP_CONTAINER") == "1"
 
 
@@ -289,7 +290,7 @@ def _is_host_file(path: Path, status: os.stat_result) -> bool:
 
     The container has no user with the owner's ID, and no group that may write.
     """
-    if not _is_container() or status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
+    if not is_container() or status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
         return False
     is_link = stat.S_ISLNK(status.st_mode)
     write_bits = 0 if is_link else status.st_mode & _OTHERS_WRITE
@@ -319,7 +320,7 @@ def _is_own_group(gid: int) -> bool:
     """
     if gid != os.getegid() or _has_other_members(gid):
         return False
-    if _is_container():
+    if is_container():
         return True
     try:
         group, name = grp.getgrgid(gid), pwd.getpwuid(os.geteuid()).pw_name

@@ -88,6 +88,21 @@ class Lab:
         self._start_once("docker", [workstation], lambda: images.start_docker(workstation, self.cache))
         return workstation
 
+    def boot_docker(self, name: str, image: str) -> Host:
+        """Boot a new host with its own Docker and an image of the workstation. It replaces any host with that name."""
+        host = self._register(name, "engine")
+        host.destroy()
+        host.power_on()
+        host.start_daemon("docker", "dockerd")
+        wait_until(lambda: host.run("docker info"), "Docker has started")
+        with subprocess.Popen(self.docker().command_line("docker", "save", image), stdout=subprocess.PIPE) as archive:
+            subprocess.run(host.command_line("docker", "load", "--quiet"), stdin=archive.stdout, check=True)
+        return host
+
+    def point(self, name: str, host: Host) -> None:
+        """Make a name resolve to a host, as a change in the DNS would."""
+        self._register(host.name, host.kind, [name])
+
     def kubernetes(self) -> Kubernetes:
         """Return the Kubernetes cluster."""
         workstation = self.docker()

@@ -12,7 +12,7 @@ from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.options import ConnectionOptions
-from replication.cli.local import dev, dev_sample
+from replication.cli.local import dev, dev_container, dev_sample
 from replication.errors import UnavailableError
 from replication.policy.file.loading import parse_policy, read_policy
 
@@ -163,6 +163,14 @@ def test_dev_on_macos_fails_and_creates_nothing(directory: Path, monkeypatch: py
     monkeypatch.setattr(sys, "platform", "darwin")
     assert main(["dev"]) == ExitCode.OPERATOR
     assert not directory.exists()
+
+
+@pytest.mark.parametrize(("container", "listen"), [("", "0.0.0.0:8090"), ("1", "127.0.0.1:8090"), ("1", None)])
+def test_dev_opens_to_the_host_only_on_all_interfaces_of_a_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, container: str, listen: str | None
+) -> None:
+    monkeypatch.setenv("ACP_CONTAINER", container)
+    assert dev_container.host_environment(tmp_path, listen) == {}
 
 
 def test_sample_without_a_running_cluster_fails_and_creates_nothing(directory: Path) -> None:

@@ -16,6 +16,7 @@ import typer
 
 from replication.cli.common.help import CommandWithExamples, GroupWithExamples, parse_help
 from replication.cli.common.output import escape_unencodable_output, note, show
+from replication.cli.common.systems import CONTAINER_ADVICE, is_supported
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
 
 COMPLETION_VARIABLE = "_ACP_COMPLETE"
@@ -443,6 +444,9 @@ def application(words: Sequence[str] | None = None, commands: Commands = COMMAND
 
 def _load(location: str) -> Callable[..., int]:
     """Import the function at ``module:function``, and return it as a typer command."""
+    if not is_supported(location):
+        note(*CONTAINER_ADVICE)
+        sys.exit(ExitCode.OPERATOR)
     from replication.cli.common.options import as_command
 
     module, function = location.split(":")
@@ -569,13 +573,13 @@ def _format_usage_error(error: Any) -> list[str]:
 
 def exit_code(error: Exception) -> ExitCode:
     """Return the exit code for an exception."""
+    if _is_usage_error(error):  # Windows gets this far, but cannot import the modules below.
+        return ExitCode.USAGE
     from replication import errors as remote
     from replication._util.listener import ListenError
     from replication.errors import VerificationError
     from replication.storage.database import StoreDamagedError
 
-    if _is_usage_error(error):
-        return ExitCode.USAGE
     # The first matching class wins, so subclasses precede their base classes.
     table: dict[type[Exception], ExitCode] = {
         VerificationError: ExitCode.VERIFICATION,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -33,11 +32,11 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
-from replication.cli.local import dev_policy
+from replication.cli.local import dev_container, dev_policy
 from replication.cli.local.dev_sample import run_sample, sample_command
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
-from replication.errors import CallerError, OperatorError
+from replication.errors import CallerError
 from replication.node.setup.config import TimingSettings, read_config
 from replication.node.setup.directory import NodeDirectory
 from replication.ui.console.server import OPERATOR, serve_local
@@ -90,6 +89,9 @@ def dev(
     and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
     that the command prints. With --json, the command prints one line for each link.
 
+    In the container image, --listen 0.0.0.0:PORT also opens the console's --port on all interfaces, and prints a token
+    for agents on the host. On macOS and Windows, the command prints how to start that container.
+
     Use this command only for development. Without `acp run`, it cannot contain an agent that runs as the same user.
 
     Examples:
@@ -98,7 +100,6 @@ def dev(
         acp dev --open --policy policy.toml
         acp dev --policy policies --port 8080 --listen 127.0.0.1:8090
     """
-    _require_linux()
     if sample:
         _refuse_cluster_options(ctx)
         run_sample(directory)
@@ -118,6 +119,7 @@ def dev(
                 for node_dir in list_node_dirs(directory):
                     configure(node_dir, delete_old_archives=True, timing=TIMING)
             watch = PolicyWatch(first.path)
+        environment = dev_container.host_environment(directory, listen)
         started_ms = host_time_ms()
         port = port or pick_free_ports(1)[0]
         options = [f"--console=http://localhost:{port}", *([] if listen is None else [f"--listen={listen}"])]
@@ -133,6 +135,7 @@ def dev(
                 "sidecar": sidecar,
                 "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
                 "shadow_agents": shadow_agents,
+                **({"environment": environment} if environment else {}),
             }
             warnings = [WARNING, *dev_policy.warn_of_shadow_mode(shadow_agents)]
             introduction = [
@@ -141,7 +144,7 @@ def dev(
                 "",
                 *_describe(directory, first),
                 "",
-                *_next_steps(directory, sidecar, first),
+                *(dev_container.next_steps(environment) if environment else _next_steps(directory, sidecar, first)),
             ]
 
             def announce(link: str, is_first: bool) -> None:
@@ -157,14 +160,16 @@ def dev(
             keep_running(
                 cluster,
                 runner,
-                _serve_console(directory, port, announce),
+                _serve_console(directory, port, announce, is_forwarded=bool(environment)),
                 dev_policy.reload_on_save(directory, watch),
                 dev_policy.print_shadow_calls(directory, started_ms),
                 dev_policy.print_pending_calls(directory),
             )
 
 
-async def _serve_console(directory: Path, port: int, announce: Callable[[str, bool], None]) -> None:
+async def _serve_console(
+    directory: Path, port: int, announce: Callable[[str, bool], None], *, is_forwarded: bool
+) -> None:
     """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
     first_link = asyncio.get_running_loop().create_future()
 
@@ -186,7 +191,8 @@ async def _serve_console(directory: Path, port: int, announce: Callable[[str, bo
                     voters,
                     port=port,
                     is_development=True,
-                    sample_command=sample_command(directory),
+                    sample_command=dev_container.SAMPLE_COMMAND if is_forwarded else sample_command(directory),
+                    is_forwarded=is_forwarded,
                     links=links,
                     ready=first_link.set_result,
                 ),
@@ -204,14 +210,6 @@ def _refuse_cluster_options(ctx: typer.Context) -> None:
                 f"--sample and {option.opts[0]} cannot be used together, because --sample starts no cluster. Run this "
                 "command without --sample, and then run acp dev --sample in a second terminal."
             )
-
-
-def _require_linux() -> None:
-    if not sys.platform.startswith("linux"):
-        raise OperatorError(
-            f"acp dev needs Linux, but this system is {sys.platform}. Run it in WSL 2, or on a Linux host or virtual "
-            "machine over SSH. The command then shows how to open the console in your browser."
-        )
 
 
 def _describe(directory: Path, first: NodeDirectory) -> Iterator[str]:
