@@ -10,13 +10,18 @@ from tests.browser.conftest import OpenPage
 from tests.support.approvers import Phone
 from tests.support.dev_cluster import dev_cluster
 
+from replication.admin.local.dev_directory import CLUSTER_NAME
+from replication.cli.common.main import main
+
 
 def test_one_voter_is_healthy_and_warns_before_it_loses_its_approver(
     tmp_path: Path, open_page: OpenPage, axe_source: str
 ) -> None:
     (tmp_path / "rules.toml").write_text('approval.groups.team = ["@anna"]')
     (tmp_path / "policy.toml").write_text('approvers = { group = "team", count = 1 }')
-    with dev_cluster(tmp_path, "--nodes", "1", "--rules", "rules.toml", "--policy", "policy.toml") as dev:
+    files = "--rules", str(tmp_path / "rules.toml"), "--policy", str(tmp_path / "policy.toml")
+    assert main(["init", str(tmp_path / ".acp"), "--nodes", "1", "--name", CLUSTER_NAME, *files]) == 0
+    with dev_cluster(tmp_path) as dev:
         with dev.client() as client:
             enrollment = client.propose("governance", "anna", Phone(client.status().cluster_id, "anna").enrollment)
             client.vote(enrollment.id, "approve", node="node-1")
