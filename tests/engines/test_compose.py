@@ -169,9 +169,12 @@ def test_one_voter_enforces_notifies_and_follows_the_phone(team: Team) -> None:
     assert {item.rpartition(":")[2] for item in addresses if "127.0.0.1" not in item} == {"7001", "7443", "8443"}
 
 
-def test_phone_stops_an_agent_with_one_voter(team: Team) -> None:
+def test_phone_stops_and_releases_an_agent_with_one_voter(team: Team) -> None:
     team.phone.stop("agent-7")
     wait_until(lambda: team.outcomes() == ["denied", "denied"], "the agent is stopped")
+    release = compose(team.first, "exec -T node acp propose release agent-7")
+    wait_until(lambda: team.phone.approve(release), "the phone shows the release")
+    wait_until(lambda: team.outcomes() == ["allowed", "denied"], "the agent is released")
 
 
 def test_services_have_neither_root_key_nor_foreign_tokens(team: Team) -> None:

@@ -116,9 +116,9 @@ def test_draft_lands_on_the_host_and_its_review_appears_in_the_console(laptop: L
     assert host.output(f"{CURL} --fail --location -o /dev/null -w '%{{url_effective}}' {url}") == origin + page
     sign_in = f"{CURL} --fail --cookie-jar /tmp/cookies --header 'Origin: {origin}' --data '{secret}' {form}"
     host.run(sign_in)
-    assert not host.succeeds(sign_in)
     show = f"{CURL} --cookie /tmp/cookies {form.removesuffix('/enter')}{page}"
     wait_until(lambda: "help@evil.example" in host.output(show), "the console shows the call")
+    assert not host.succeeds(sign_in)
 
 
 def test_policy_saved_by_renaming_is_reloaded(laptop: Laptop) -> None:
