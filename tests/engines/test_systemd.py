@@ -342,6 +342,15 @@ def test_grown_cluster_without_its_first_host_works_for_five_minutes_and_after_r
     wait_until_healthy(deployment.nodes)
 
 
+def test_grown_cluster_with_a_second_approvers_key_file_satisfies_the_doctor(deployment: Deployment) -> None:
+    host = deployment.nodes[1]
+    doctor = "runuser -u acp -- acp doctor --node-dir /var/lib/acp/node-2"
+    assert not host.succeeds(doctor, cwd="/"), "one approver can no longer stop an agent"
+    host.run("runuser -u acp -- acp admin approvers key bob --genesis node-2/genesis.json", cwd="/var/lib/acp")
+    deployment.approve(acp(host, "admin approvers enroll /var/lib/acp/bob-laptop.device.json")["id"])
+    wait_until(lambda: host.run(doctor, cwd="/"), "the doctor reports no problem")
+
+
 def test_services_cannot_read_root_key_or_change_settings(deployment: Deployment) -> None:
     issuer = deployment.issuer
     assert issuer.output("stat -c '%U %a' /media/offline/acp-ca{,/ca/ca.key}").split("\n") == ["root 700", "root 600"]
