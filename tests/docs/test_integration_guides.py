@@ -14,7 +14,7 @@ from tests.support.guides import Guide, terminal
 from tests.support.webhooks import webhook
 
 from agent_consensus import PermitClient, protocol
-from replication._util.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.sidecar.native import ROUTES, Status
 
 HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
@@ -86,5 +86,5 @@ def test_notifier_guide_sends_the_documented_message_with_the_link_of_the_pendin
             notifier.wait_for("sent notification")
             text = "{title}\n{message}".format_map(channel.received[0])
             assert matches(guide.outputs[0].replace("8080", port), text), text
-            (call,) = PermitClient(dev.started["sidecar"]).pending_calls("sample-support")
+            (call,) = PermitClient(dev.started["sidecar"]).pending("sample-billing")
             assert call.url == text.split()[-1]
