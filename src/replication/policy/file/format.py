@@ -82,7 +82,7 @@ class ApproversTable:
     group: str
     """A group in the voting rules. One member's denial denies the call."""
     count: int
-    """The number of members who must approve, from min(count, f + 1) trust domains. With 1, one person decides."""
+    """The number of members who must approve, from min(count, f + 1) trust domains. With 1, one approver decides."""
 
     def __post_init__(self) -> None:
         if not is_action(self.group):

@@ -305,7 +305,7 @@ class NotificationBuilder:
         # Values from untrusted text come first, so that harmless findings cannot displace them.
         findings = sorted((*grounds.findings, *grounds.values), key=lambda finding: not finding.source)
         reasons = list(dict.fromkeys(_explain(finding, self.settings.include_evidence) for finding in findings))
-        yield from (concat("Why: ", reason) for reason in reasons[:MAX_FINDINGS] or [f"{grounds.kind.label}."])
+        yield from (concat("Why: ", reason) for reason in reasons[:MAX_FINDINGS] or [concat(grounds.kind.label, ".")])
         if reasons[MAX_FINDINGS:] or any(not gap.startswith(UNQUOTED) for gap in grounds.gaps):
             yield "There are more reasons. Read the whole call."
         yield "Without approval, the call does not run."
