@@ -66,7 +66,7 @@ class VerdictCollector:
         "_unopposed_count",
         "_verdicts",
         "charged",
-        "is_epoch_changing",
+        "in_other_epoch",
         "missing",
         "newest_hold_height",
         "objections",
@@ -89,8 +89,8 @@ class VerdictCollector:
         self.newest_hold_height = newest_hold_height
         self.charged: Permit | None = None
         """The permit with the proof of its charge, once the ledger has charged the call to its limits."""
-        self.is_epoch_changing = False
-        """Whether the enforcer and a voter may be in different epochs. This is only a reason to ask again."""
+        self.in_other_epoch: set[str] = set()
+        """The voters whose response suggests that they are in another epoch than the enforcer."""
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
         self.objections: dict[str, PermitVerdict] = {}
@@ -119,7 +119,8 @@ class VerdictCollector:
         if voter not in self.missing:
             return
         self.missing.remove(voter)
-        self.is_epoch_changing |= verdict.epoch != self.voters.number
+        if verdict.epoch != self.voters.number:
+            self.in_other_epoch.add(voter)
         if value in OBJECTIONS and verdict.is_about(self.request):
             self.objections[voter] = verdict
         if not verdict.is_about(self.request):
@@ -158,6 +159,11 @@ class VerdictCollector:
     def is_unopposed(self) -> bool:
         """Whether a commit quorum has no objection. The voters may still differ in their limits or their epochs."""
         return self._unopposed_count >= self._quorum
+
+    @property
+    def is_epoch_changing(self) -> bool:
+        """Whether a correct voter may be in another epoch, which is a reason to ask again."""
+        return len(self.in_other_epoch) > self.voters.max_faulty
 
     @property
     def is_invalid(self) -> bool:

@@ -544,7 +544,7 @@ class PermitEnforcer:
     async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
         """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
         clock = asyncio.get_running_loop().time
-        pauses = list(EPOCH_PAUSES)
+        retry_until = 0.0
         while (permit := stored.permit) is not None:
             _require_new_step(call, stored)
             if stored.status == "expired" and not stored.proposal_id and not self._is_overdue(stored):
@@ -570,8 +570,9 @@ class PermitEnforcer:
             is_late = clock() >= deadline
             if is_late and review.decision is None:
                 voters = self.gate.voters()
-                if pauses and (voters.pending_voters or len(permit.verdicts) < voters.quorum):
-                    await asyncio.sleep(pauses.pop(0))  # The nodes have no quorum until a new voter first responds.
+                retry_until = retry_until or clock() + sum(EPOCH_PAUSES)
+                if clock() < retry_until and (voters.pending_voters or len(permit.verdicts) < voters.quorum):
+                    await asyncio.sleep(POLL_SECONDS)  # The nodes have no quorum until a new voter first responds.
                     continue
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise _error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)

@@ -263,7 +263,9 @@ class PermitTransport:
                 stream.send(request, collector.transcript)
         await settled.wait()
         if collector.outcome is VerdictValue.ERROR:
-            collector.is_epoch_changing |= any(stream.is_not_signing for stream in self._streams.values())
+            collector.in_other_epoch.update(
+                voter.id for voter, stream in self._streams.items() if stream.is_not_signing
+            )
 
     def _replace_streams(self) -> None:
         """Send later requests over new streams, and close each old stream once it has no waiting request."""

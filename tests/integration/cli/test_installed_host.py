@@ -8,6 +8,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, patch
 
 import msgspec
 import pytest
@@ -164,3 +165,13 @@ def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, mon
     assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *ca_dir]) == ExitCode.OK
     assert main(["admin", "issuer", "rotate", *ca_dir]) == ExitCode.OK
     assert readers == []
+
+
+@pytest.mark.parametrize("warnings", [[], ["Warning: a group cannot approve."]])
+def test_invite_with_a_warning_prints_it_and_casts_no_vote(warnings: list[str], tmp_path: Path) -> None:
+    device = DeviceSigned.by(SigningKey.generate(), Device("0" * 64, "anna", "phone", "https://console"))
+    with patch.multiple(
+        admin_invite, ConnectionOptions=DEFAULT, vote=DEFAULT, check_change=lambda *_: (None, warnings)
+    ) as mocks:
+        assert admin_invite._enroll(tmp_path, device)[1:2] == warnings
+    assert mocks["vote"].called == (not warnings)

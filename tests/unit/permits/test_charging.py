@@ -282,6 +282,21 @@ def test_gate_that_learns_a_new_voter_late_gets_a_bounded_number_of_further_roun
     assert cluster.requests == cluster.requests[:1] * (len(EPOCH_PAUSES) + 1)
 
 
+def test_one_voter_that_names_another_epoch_causes_no_further_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster("none none none none")
+    honest = cluster.verdict
+
+    def fail(voter: str, request: PermitRequest) -> SignedVerdicts:
+        (verdict,) = honest(voter, request).verdicts
+        failure = structs.replace(verdict, value=VerdictValue.ERROR, epoch=verdict.epoch + (voter == "m1"))
+        return SignedVerdicts.by(cluster.builder.keys[voter], request.cluster, (failure,))
+
+    monkeypatch.setattr(cluster, "verdict", fail)
+    with pytest.raises(PermitUnavailableError):
+        cluster.run()
+    assert len(cluster.requests) == 1
+
+
 @pytest.mark.parametrize(("proposal_id", "later_quorum", "expected"), [("", 2, True), ("", 1, False), ("p", 2, False)])
 def test_unproposed_review_gets_new_verdicts_only_if_the_quorum_has_risen(
     proposal_id: str, later_quorum: int, expected: bool, monkeypatch: pytest.MonkeyPatch

@@ -209,7 +209,7 @@ def test_next_batch_with_too_many_holds_leaves_the_mildest_due() -> None:
 
 
 def test_message_about_a_call_has_values_only_as_evidence() -> None:
-    findings = replace(FINDING, argument="to.private"), FindingRecord("mine", "saw private data", "", "", "")
+    findings = replace(FINDING, argument="to.private"), FindingRecord("mine", "saw private data", "", "", "private")
     assert not re.search("private|example|zeppelin", call_text(*findings))
     full = call_text(*findings, settings=WITH_EVIDENCE)
     assert (full.count("private"), 'The value is "x[@]example[.]com"' in full, "zeppelin" in full) == (2, True, False)
@@ -235,7 +235,7 @@ def test_message_with_hostile_text_in_every_field_keeps_it_in_quotes(prefix: str
     findings = [FindingRecord(check, hostile, hostile, hostile, "") for check in ("rule", hostile)]
     facts: dict[str, Any] = {"id": hostile, "target": hostile, "requested_by": hostile}
     facts["evidence"] = {"tool": hostile, "arguments": {hostile: hostile}}
-    call = call_text(*findings, replace(findings[0], source=hostile), settings=WITH_EVIDENCE, **facts)
+    call = call_text(*findings, replace(findings[0], check="origin", source=hostile), settings=WITH_EVIDENCE, **facts)
     for line in f"{call}\n{message_text(WITH_EVIDENCE, action=hostile, **facts)}".splitlines():
         assert not re.search(r'FORGED|"', re.sub(r'"(?:[^"\\]|\\.)*"', "", line)), line
         assert not re.search(r"@here|<!|://|evil\.|[*`]", line), line

@@ -244,7 +244,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
     if keys:
         yield note(
             f"one approver or their console can allow a call, because count = 1 is set for {'; '.join(sorted(keys))}",
-            "For a tool that needs a second person, set count = 2 and run acp policy reload.",
+            "For a tool that needs a second approver, set count = 2 and run acp policy reload.",
         )
     policies = (status.policy for status in observed.statuses.values() if status.policy)
     if agents := sorted({agent for policy in policies for agent in policy.confirming_agents}):

@@ -106,6 +106,16 @@ def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership,
     if proposal.tool:
         kind = "tool call" if proposal.grant is None else "grant"
         raise UsageError(f"{proposal.id} is a {kind}. Use 'acp approve {proposal.id}' or 'acp deny {proposal.id}'.")
+    epochs, warnings = check_change(client, proposal)
+    if question:
+        confirm(question, *views.render_proposal(proposal, membership, epochs), *warnings)
+    else:
+        note(*warnings)
+    return epochs
+
+
+def check_change(client: Client, proposal: ProposalInfo) -> tuple[EpochChain | None, list[str]]:
+    """Return the epochs that describe a governance proposal, and a warning for each group that it would block."""
     epochs = None
     warnings = []
     try:
@@ -114,11 +124,7 @@ def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership,
             warnings = [f"Warning: {text}" for text in change_warnings(proposal, epochs, policies, client.approvers())]
     except RemoteError as error:  # The change may be what repairs the cluster.
         warnings = [f"Warning: Cannot check the effect of this change: {error}"]
-    if question:
-        confirm(question, *views.render_proposal(proposal, membership, epochs), *warnings)
-    else:
-        note(*warnings)
-    return epochs
+    return epochs, warnings
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

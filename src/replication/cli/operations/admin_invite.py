@@ -19,7 +19,7 @@ from replication.cli.common.installed_host import run_as
 from replication.cli.common.options import ConnectionOptions, DirectoryOption, suggest_directory
 from replication.cli.common.output import CommandResult, confirm
 from replication.cli.decisions.console import DIRECTORY
-from replication.cli.decisions.vote import vote
+from replication.cli.decisions.vote import check_change, vote
 from replication.cli.operations.admin_approvers import NameArgument
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import CallerError, OperatorError
@@ -106,8 +106,11 @@ def _wait_for_device(console: ConsoleDirectory, name: str, secret: str) -> str:
 
 
 def _enroll(node_dir: Path, device: DeviceSigned[Device]) -> list[str]:
-    """Propose a device and vote for it. Return the proposal's ID, followed by the messages of the vote."""
+    """Propose a device and vote for it, unless there is a warning. Return the proposal's ID, followed by messages."""
     change = EnrollApprover(device)
     with ConnectionOptions(node_dir=node_dir).open() as client:
         proposal = client.propose(GOVERNANCE, change.approver, json.loads(encode(change)), expiry_ms=0)
+        if warnings := check_change(client, proposal)[1]:
+            command = f"acp vote {proposal.id} approve --node-dir {shell_quote(node_dir)}"
+            return [proposal.id, *warnings, f"No vote was cast. To vote anyway, run as the node's user: {command}"]
         return [proposal.id, *vote(client, proposal.id, "approve", "The fingerprint matches.", yes=True).messages]

@@ -314,7 +314,7 @@ class NotificationBuilder:
 def _explain(finding: FindingRecord, include_evidence: bool) -> Escaped:
     """Describe a finding. Its value, the keys inside an argument and the reason of a check are evidence."""
     argument = _phrase(finding.argument if include_evidence else finding.argument.partition(".")[0])
-    if finding.source:
+    if finding.check == "origin" and finding.source:
         text = f"The argument {argument} came from untrusted text: {_phrase(finding.source)}."
     elif finding.check == "origin" and finding.argument:
         text = f"The argument {argument} did not come from a trusted source."
