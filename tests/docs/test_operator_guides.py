@@ -16,7 +16,7 @@ def commands(page: str, heading: str) -> str:
 
 def test_guides_have_commands_only_in_sh_blocks() -> None:
     for page in set(GUIDES.glob("*.md")) - {GUIDES / "approvers.md"}:  # That page has its own test.
-        assert {info.partition(" ")[0] for info, _ in code_blocks(page)} <= {"sh", "text", "toml"}, page
+        assert {info.partition(" ")[0] for info, _ in code_blocks(page)} <= {"sh", "text", "ini", "toml", "yaml"}, page
 
 
 def test_sections_left_to_the_engine_tests_exist_and_are_named_there() -> None:

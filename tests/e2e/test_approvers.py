@@ -31,7 +31,7 @@ def test_approvers_decide_proposal_with_device_keys(make_cluster: MakeCluster, t
         return " ".join((result.out + result.err).split())
 
     findings = acp("doctor --json", 4)
-    assert "requires 2 approvers from group oncall" in findings
+    assert "group oncall cannot approve: it requires 2 approvers" in findings
     assert "not enrolled: @anna, @bob, @carl" in findings
     bob = Phone(cluster.genesis.cluster, "bob", "https://one.example")
     acp("admin approvers key anna --output-dir ~")

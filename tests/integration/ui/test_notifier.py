@@ -137,7 +137,7 @@ def test_notifier_with_archived_proposal_reports_it_and_continues(
 
     with webhook() as approvers:
         asyncio.run(run(client, state, approvers, until=advance))
-    assert str(approvers.received).count(f"{first} has ended") == 1
+    assert str(approvers.received).count(f"archived: {first}") == 1
 
 
 def test_failing_notification_destination_does_not_delay_others(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -65,8 +66,9 @@ def test_find_grant_that_one_of_several_voters_rejected_succeeds() -> None:
 def test_failed_vote_for_a_grant_is_reported() -> None:
     proposal = Mock(decided=False, approvals=(), vote_of=lambda _: None)
     vote = SubmittedVote(VoteValue.APPROVE, problems={"node-1": "node-1 is offline"})
-    cache = Mock(submit_vote=AsyncMock(), submitted_vote=lambda _: vote)
+    cache = Mock(submit_vote=AsyncMock(return_value=vote))
     console = MagicMock(find_grant=AsyncMock(return_value=proposal), cache=cache)
+    console.approve = partial(Console.approve, console)
     with pytest.raises(HTTPException, match="node-1 is offline"):
         asyncio.run(_approve_grant(console, ANN, ("node-1",), ""))
 

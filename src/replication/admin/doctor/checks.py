@@ -232,7 +232,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
         )
         yield note(
             f"a cluster of {pluralize(cluster.n, 'voter')} tolerates no fault: {risk}",
-            "To tolerate one fault, grow to four voters, as operate/membership.md describes.",
+            "To tolerate one fault, grow to four voters, as operate/deploy.md describes.",
         )
     keys = {
         f"{f'the tool {table} of ' if table else ''}{_name_files(file.agents)} (group {followed.group})"
