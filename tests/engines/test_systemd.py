@@ -201,7 +201,7 @@ def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
         result = Deployment(first, [first], first, spare, shared, phone, chat)
         clone([first], shared)
         get_web_certificate(first, shared)
-        first.run("mkdir /media/offline")
+        first.run("mkdir /media/offline /media/transfer")
         result.guide("deploy.md").run(INSTALL, hosts={"On every host": [first]}, timeout=900)
         save_files(first, "rules.toml", "policy.toml", "/etc/acp/notify.toml")
         first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n")
@@ -256,8 +256,8 @@ def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> De
             add_voters(result, voters)
             get_web_certificate(services, shared)
             guide.run(MOVE, blocks=[0])
-            first.run(f"rm -r {WEB_CERTIFICATE}; mv /media/offline {shared}")
-            services.run(f"mv {shared}/offline /media")
+            first.run(f"rm -r {WEB_CERTIFICATE}; mv /media/offline /media/transfer {shared}")
+            services.run(f"mv {shared}/offline {shared}/transfer /media")
             lab.publish(services.address, MOVING_NAMES)
             guide.run(MOVE, blocks=[1], hosts={"On the console's host": [services]})
             result.issuer = services
@@ -285,6 +285,10 @@ def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: De
     assert not re.search(r"\||\b(for|while|sh)\b", counted), "no command hides others"
     replacement = "".join(block.code for block in one_voter.guide("membership.md").blocks if block.heading == REPLACE)
     assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", counted + replacement)
+
+
+def test_one_voter_passes_the_doctor_and_reloads_its_policy(one_voter: Deployment) -> None:
+    one_voter.guide("deploy.md").run("Check the cluster and change the policy")
 
 
 def test_one_voter_lets_a_phone_stop_and_release_an_agent(one_voter: Deployment) -> None:

@@ -22,6 +22,7 @@ ENGINE_SECTIONS: Final = {
         "5. Send notifications",
         "6. Back up",
         "7. Take the root CA offline",
+        "Check the cluster and change the policy",
         "Stop and release an agent",
         "Upgrade the only voter",
         "8. Add three voters",

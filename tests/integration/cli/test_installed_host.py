@@ -135,6 +135,7 @@ def test_join_by_name_without_an_issuer_or_with_a_token_is_refused(options: str)
         ("anna", "https://console", "y\n", ExitCode.OK),
         ("anna", "https://console", "", ExitCode.INTERRUPTED),
         ("bob", "https://console", "y\n", ExitCode.OPERATOR),
+        ("anna", "https://other", "y\n", ExitCode.OPERATOR),
         ("anna", "", "y\n", ExitCode.OPERATOR),
     ],
 )
@@ -145,7 +146,9 @@ def test_invite_votes_only_for_the_invited_and_confirmed_device(
     voted = tmp_path / "voted"
     monkeypatch.setattr(host_services, "TMPFILES", tmp_path)
     monkeypatch.setattr(host_services, "own_node", lambda: host_services.select_service(Role.NODE, "node-1", None))
-    monkeypatch.setattr(admin_invite, "_create_link", lambda *_: "https://console/enter?link=secret")
+    monkeypatch.setattr(admin_invite, "_create_link", lambda *_: f"{origin}/enter?link=secret")
+    monkeypatch.setattr(host_services, "CONFIG_DIR", tmp_path)
+    (tmp_path / "console.env").write_bytes(host_services.format_options(["a b", "--origin", "https://Console:443/"]))
     monkeypatch.setattr(admin_invite, "_wait_for_device", lambda *_: encode(device).decode())
     monkeypatch.setattr(admin_invite, "_enroll", lambda *_: [str(voted.write_text(""))])
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
@@ -168,10 +171,10 @@ def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("warnings", [[], ["Warning: a group cannot approve."]])
-def test_invite_with_a_warning_prints_it_and_casts_no_vote(warnings: list[str], tmp_path: Path) -> None:
+def test_invite_warns_and_casts_no_vote_that_blocks_a_group(warnings: list[str], tmp_path: Path) -> None:
     device = DeviceSigned.by(SigningKey.generate(), Device("0" * 64, "anna", "phone", "https://console"))
     with patch.multiple(
-        admin_invite, ConnectionOptions=DEFAULT, vote=DEFAULT, check_change=lambda *_: (None, warnings)
+        admin_invite, ConnectionOptions=DEFAULT, vote=DEFAULT, check_change=lambda *_: (None, [*warnings])
     ) as mocks:
-        assert admin_invite._enroll(tmp_path, device)[1:2] == warnings
+        assert (warnings or ["anna is in no group"])[0] in admin_invite._enroll(tmp_path, device)[1]
     assert mocks["vote"].called == (not warnings)

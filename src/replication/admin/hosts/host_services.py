@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.files import atomic_write, read_if_present, read_protected
-from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.crypto.roles import Role
@@ -228,8 +227,8 @@ def settings_files(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
     files = _generate(directory, options) if options else {}
     if target.exists() and any(read_if_present(path) != content for path, content in files.items()):
         raise CallerError(
-            f"The options differ from the voter's settings in {target}. Omit them to keep those settings, or edit "
-            f"{shell_quote(target)}. Nothing was changed."
+            f"The options differ from the voter's settings or policy in {directory}. Omit them to keep those files, or "
+            "edit the files. Nothing was changed."
         )
     return files
 

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 import typer
 
-from replication._util.files import MAX_PEM_BYTES, read_protected
+from replication._util.files import MAX_PEM_BYTES, read_if_present, read_protected
 from replication._util.privileges import become
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
@@ -48,7 +48,7 @@ from replication.issuer import administration
 from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
 from replication.issuer.directory import IssuerDirectory
 from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError, TokenUnknownError
-from replication.issuer.joining import POLL_SECONDS, JoinOptions, check_role
+from replication.issuer.joining import POLL_SECONDS, UNFINISHED_FILE, JoinOptions, check_role
 from replication.issuer.tokens import MAX_TOKEN_BYTES, Token
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.verify.genesis_file import load_genesis
@@ -120,6 +120,9 @@ def create_token(options: JoinOptions, name: str, agents: Sequence[str], viewer:
         raise CallerError("--name needs --address for a voter, --agent for a sidecar, --service or --role. Add one.")
     service = host_services.select_service(role, name, viewer)
     has_joined = run_as(service.user, (service.directory / ISSUER_FILE).exists, bool)
+    # The issuer may have given the name to an earlier attempt of this service, which then failed.
+    holder = f"{role.value} {name}".encode()
+    is_retry = run_as(service.user, lambda: read_if_present(service.directory / UNFINISHED_FILE) == holder, bool)
 
     def create() -> str:
         directory = IssuerDirectory(ISSUER.directory)
@@ -127,7 +130,7 @@ def create_token(options: JoinOptions, name: str, agents: Sequence[str], viewer:
             raise CallerError("--name works only on the issuer's host. Omit it, and paste a token from that host.")
         token = administration.draft_token(directory, role, name, agents, OWN_TOKEN_MS)
         if options.rejoins or not has_joined:  # A repeated join only compares the token with its directory.
-            administration.register_token(directory, token, may_replace=has_joined)
+            administration.register_token(directory, token, may_replace=has_joined or is_retry)
         return token.text
 
     return run_as(ISSUER.user, create, str)

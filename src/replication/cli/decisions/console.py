@@ -77,7 +77,7 @@ def console(
         raise CallerError("--forwarded requires --port, and has no effect on a shared console.")
     if origin:
         config, directory = _shared_console_config(options)
-        address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
+        address = ConsoleAddress(listen, normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
         message = f"The console is at {address.url}. Set up a phone with: acp admin approvers invite NAME"
         result = CommandResult({"origin": address.url}, messages=message)
         server = serve_shared(config, directory, address, lambda: print_results(result, as_json=as_json))
@@ -124,7 +124,7 @@ def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, Co
     return replace(options, role="viewer").client_config(), ConsoleDirectory(options.directory / DIRECTORY)
 
 
-def _normalize_origin(value: str) -> str:
+def normalize_origin(value: str) -> str:
     """Normalize the value of --origin to the form that browsers send in the Origin header (RFC 6454)."""
     origin = value.lower().removesuffix("/").removesuffix(":443")
     if not re.fullmatch(r"https://[a-z0-9.:\[\]-]{1,120}", origin):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,15 +14,16 @@ import segno
 from rich.text import Text
 
 from replication._util.codec import decode, encode
+from replication._util.files import read_if_present
 from replication._util.shell import shell_quote
 from replication.admin.hosts import host_services
 from replication.cli.common.installed_host import run_as
 from replication.cli.common.options import ConnectionOptions, DirectoryOption, suggest_directory
 from replication.cli.common.output import CommandResult, confirm
-from replication.cli.decisions.console import DIRECTORY
+from replication.cli.decisions.console import DIRECTORY, normalize_origin
 from replication.cli.decisions.vote import check_change, vote
 from replication.cli.operations.admin_approvers import NameArgument
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.errors import CallerError, OperatorError
 from replication.schema.records import Device, DeviceSigned, EnrollApprover
 from replication.ui.console.devices import ConsoleDirectory
@@ -57,7 +59,8 @@ def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[Co
     link = as_console(lambda: _create_link(console, name))
     message = f"Ask {name} to scan this QR code within 15 minutes. The code works once."
     yield CommandResult({"link": link}, _qr_code(link), link, messages=message)
-    origin, _, secret = link.rpartition(LINK_PATH)
+    origin = console.origin if directory else _configured_origin()
+    secret = link.rpartition(LINK_PATH)[2]
     device = decode(as_console(lambda: _wait_for_device(console, name, secret)).encode(), DeviceSigned[Device])
     file = console.device_request_file(name)
     if (device.record.approver, device.record.origin) != (name, origin):
@@ -76,6 +79,15 @@ def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[Co
         confirm(f"Vote to make {device_text(device)} the only device of {name}?")
         proposal_id, *lines = run_as(node.user, lambda: _enroll(node.directory, device), list[str])
         yield CommandResult({"proposal_id": proposal_id}, messages=lines)
+
+
+def _configured_origin() -> str:
+    """Return the origin that root gave the console. A console that chose its own could invent trust domains."""
+    file = host_services.CONFIG_DIR / "console.env"
+    options = (read_if_present(file) or b"").decode()
+    if not (origins := re.findall(r"""(?m)^[^#\n]*--origin[ =\\"']+([^\s\\"']+)""", options)):
+        raise OperatorError(f"{file} has no --origin. Add the console's origin there, or use --dir as its user.")
+    return normalize_origin(origins[-1])
 
 
 def _create_link(console: ConsoleDirectory, name: str) -> str:
@@ -113,4 +125,13 @@ def _enroll(node_dir: Path, device: DeviceSigned[Device]) -> list[str]:
         if warnings := check_change(client, proposal)[1]:
             command = f"acp vote {proposal.id} approve --node-dir {shell_quote(node_dir)}"
             return [proposal.id, *warnings, f"No vote was cast. To vote anyway, run as the node's user: {command}"]
-        return [proposal.id, *vote(client, proposal.id, "approve", "The fingerprint matches.", yes=True).messages]
+        if not any(APPROVER + change.approver in group for group in client.epoch().rules.approval.groups.values()):
+            warnings.append(
+                f"Warning: {change.approver} is in no group, so their votes do not count. Check the name, or add it "
+                "with acp admin rules propose."
+            )
+        return [
+            proposal.id,
+            *warnings,
+            *vote(client, proposal.id, "approve", "The fingerprint matches.", yes=True).messages,
+        ]
