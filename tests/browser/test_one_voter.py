@@ -26,7 +26,7 @@ def test_one_voter_is_healthy_and_warns_before_it_loses_its_approver(
             enrollment = client.propose("governance", "anna", Phone(client.status().cluster_id, "anna").enrollment)
             client.vote(enrollment.id, "approve", node="node-1")
         for command in "status", "doctor":
-            result = dev.acp(command)
+            result = dev.acp(command, "--dir", ".acp")
             assert (result.returncode, "tolerates no fault" in result.stdout) == (0, True), result.stdout
         page = open_page(signed_in=False)
         page.goto(dev.new_link())
@@ -35,6 +35,6 @@ def test_one_voter_is_healthy_and_warns_before_it_loses_its_approver(
         for text in "Healthy", "Tolerates no fault", "No problems found", "count = 1":
             expect(page.locator("#cluster")).to_contain_text(text)
         assert page_problems(page, axe_source) == []
-        page.goto(f"{dev.url}/proposals/{dev.acp('admin', 'approvers', 'remove', 'anna').stdout.strip()}")
+        page.goto(f"{dev.url}/proposals/{dev.acp('admin', 'approvers', 'remove', 'anna', '--dir=.acp').stdout.strip()}")
         expect(page.locator("#subject").get_by_role("note")).to_contain_text("group team cannot approve")
         assert page_problems(page, axe_source) == []

@@ -269,7 +269,7 @@ def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(t
     ) as process:
         os.close(terminal)
         try:
-            wait_for(rb"cannot contain an agent .* ssh -N -L \S*:(\d+) .* http://\S+\.localhost:\1/")
+            wait_for(rb"http://\S+\.localhost:(\d+)/.* ssh -N -L \S*:\1 .*Development mode: [^\n]* its own calls")
             os.write(keyboard, b"\n")
             wait_for(rb"\?link=.*\?link=")
             os.write(keyboard, b"\x03")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -70,8 +71,8 @@ class _VoterStream:
         self.outbox: dict[str, PermitRequest] = {}
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
-        self.is_not_signing = False
-        """Whether the voter's last response was a refusal to sign, which a new epoch causes for a moment."""
+        self.refused_until = 0.0
+        """The monotonic time until which calls failed because the voter refused to sign, as in a new epoch."""
         self._outstanding = 0
         self._skew_ms = 0
         """The minimum amount by which the voter's clock is ahead. No delay can increase it."""
@@ -130,6 +131,7 @@ class _VoterStream:
             self._on_failure(self.failure)
             await asyncio.sleep(REOPEN_SECONDS)
             self.failure = ""
+            self.refused_until = min(self.refused_until, time.monotonic())
 
     async def _exchange(self, channel: Any) -> str:
         """Send requests and receive verdicts until the stream ends, and return why it ended."""
@@ -140,7 +142,8 @@ class _VoterStream:
         except grpc.aio.AioRpcError as error:
             failure = translate(error, self._endpoint, True)
             self._transport.report_failure(failure)
-            self.is_not_signing = failure.reason == "NOT_SIGNING"
+            if failure.reason == "NOT_SIGNING":
+                self.refused_until = math.inf
             return str(failure) or "the node closed the stream"
         except (ReplicationError, DecodeError) as error:
             return f"the node sent an invalid verdict: {error}"
@@ -192,7 +195,6 @@ class _VoterStream:
     async def _read(self, call: Any) -> None:
         async for message in call:
             response = RequestPermitsResponse.FromString(message)
-            self.is_not_signing = False
             verdicts = response.verdicts
             self._skew_ms = max(0, response.clock_ms - host_time_ms())
             self._outstanding -= self._on_verdicts(verdicts, self._skew_ms) if verdicts else 0
@@ -261,10 +263,11 @@ class PermitTransport:
                 self._calls.fail([voter.id], stream.failure, [request.digest])
             else:
                 stream.send(request, collector.transcript)
+        sent_at = time.monotonic()
         await settled.wait()
         if collector.outcome is VerdictValue.ERROR:
             collector.in_other_epoch.update(
-                voter.id for voter, stream in self._streams.items() if stream.is_not_signing
+                voter.id for voter, stream in self._streams.items() if stream.refused_until >= sent_at
             )
 
     def _replace_streams(self) -> None:

@@ -20,7 +20,7 @@ from replication.admin.hosts import host_services
 from replication.cli.common import installed_host
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import CommandResult
-from replication.cli.operations import admin_invite
+from replication.cli.operations import admin_invite, admin_issuer
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
 from replication.issuer import administration
@@ -163,7 +163,7 @@ def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, mon
         return load_ca(*arguments)
 
     monkeypatch.setattr(administration, "load_ca", recording)
-    monkeypatch.setattr("replication.cli.operations.admin_issuer.require_installed", lambda _: None)
+    monkeypatch.setattr(admin_issuer, "require_installed", lambda _: None)
     ca_dir = ["--ca-dir", str(tmp_path / "ca")]
     assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *ca_dir]) == ExitCode.OK
     assert main(["admin", "issuer", "rotate", *ca_dir]) == ExitCode.OK

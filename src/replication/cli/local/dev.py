@@ -45,7 +45,7 @@ from replication.ui.console.sessions import SessionStore
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
 
-WARNING: Final = "Development mode: outside `acp run`, an agent of your user can approve its own calls."
+WARNING: Final = "Development mode: outside `acp run`, an agent can approve its own calls."
 
 TIMING: Final = TimingSettings(idle_timeout_ms=2400)
 """Three times the default. Heartbeats are most of an idle node's work, and development needs no fast failover."""

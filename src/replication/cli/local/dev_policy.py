@@ -42,7 +42,7 @@ _WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be
 def warn_of_shadow_mode(agents: Sequence[str]) -> Iterator[str]:
     """Yield a warning of one line if any agents are in shadow mode."""
     if agents:
-        yield f"Shadow mode: the policy blocks no call of {name_shadow_agents(agents)}."
+        yield f"Shadow mode: no call is blocked for {name_shadow_agents(agents)}."
 
 
 async def reload_on_save(directory: Path, watch: PolicyWatch) -> None:
