@@ -21,7 +21,7 @@ def test_one_voter_is_healthy_and_warns_before_it_loses_its_approver(
     (tmp_path / "policy.toml").write_text('approvers = { group = "team", count = 1 }')
     files = "--rules", str(tmp_path / "rules.toml"), "--policy", str(tmp_path / "policy.toml")
     assert main(["init", str(tmp_path / ".acp"), "--nodes", "1", "--name", CLUSTER_NAME, *files]) == 0
-    with dev_cluster(tmp_path) as dev:
+    with dev_cluster(tmp_path, "--dir", ".acp") as dev:
         with dev.client() as client:
             enrollment = client.propose("governance", "anna", Phone(client.status().cluster_id, "anna").enrollment)
             client.vote(enrollment.id, "approve", node="node-1")
