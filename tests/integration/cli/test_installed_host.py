@@ -24,8 +24,9 @@ from replication.cli.operations import admin_invite, admin_issuer
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
 from replication.issuer import administration
+from replication.issuer.directory import IssuerDirectory
 from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
-from replication.issuer.joining import JoinOptions
+from replication.issuer.joining import UNFINISHED_FILE, JoinOptions
 from replication.issuer.tokens import Charter, Token
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Device, DeviceSigned
@@ -146,7 +147,7 @@ def test_invite_votes_only_for_the_invited_and_confirmed_device(
     voted = tmp_path / "voted"
     monkeypatch.setattr(host_services, "TMPFILES", tmp_path)
     monkeypatch.setattr(host_services, "own_node", lambda: host_services.select_service(Role.NODE, "node-1", None))
-    monkeypatch.setattr(admin_invite, "_create_link", lambda *_: f"{origin}/enter?link=secret")
+    monkeypatch.setattr(admin_invite, "_create_invitation", lambda *_: "secret")
     monkeypatch.setattr(host_services, "CONFIG_DIR", tmp_path)
     (tmp_path / "console.env").write_bytes(host_services.format_options(["a b", "--origin", "https://Console:443/"]))
     monkeypatch.setattr(admin_invite, "_wait_for_device", lambda *_: encode(device).decode())
@@ -178,3 +179,16 @@ def test_invite_warns_and_casts_no_vote_that_blocks_a_group(warnings: list[str],
     ) as mocks:
         assert (warnings or ["anna is in no group"])[0] in admin_invite._enroll(tmp_path, device)[1]
     assert mocks["vote"].called == (not warnings)
+
+
+@pytest.mark.parametrize(("holder", "may_replace"), [("", False), ("enforcer other", False), ("enforcer crew", True)])
+def test_join_by_name_takes_over_only_the_name_of_its_failed_attempt(
+    holder: str, may_replace: bool, tmp_path: Path
+) -> None:
+    issuer = ["--issuer-dir", str(installed_host.ISSUER.directory), "--ca-dir", str(tmp_path / "ca")]
+    assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *issuer]) == ExitCode.OK
+    (host_services.SIDECAR.directory / UNFINISHED_FILE).write_text(holder)
+    installed_host.create_token(JoinOptions(Path()), "crew", ["crew"], None)
+    with IssuerDirectory(installed_host.ISSUER.directory).registry() as registry:
+        record = registry.get("crew")
+    assert (record and record.grant and record.grant.may_replace) is may_replace

@@ -30,7 +30,6 @@ from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.text.describe import device_text, fingerprint
 
 POLL_SECONDS: Final = 0.2
-LINK_PATH: Final = "/enter?link="
 
 
 def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[CommandResult]:
@@ -56,11 +55,11 @@ def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[Co
     def as_console(work: Callable[[], str]) -> str:
         return work() if directory else run_as(service.user, work, str)
 
-    link = as_console(lambda: _create_link(console, name))
+    secret = as_console(lambda: _create_invitation(console, name))
+    origin = console.origin if directory else _configured_origin()
+    link = f"{origin}/enter?link={secret}"
     message = f"Ask {name} to scan this QR code within 15 minutes. The code works once."
     yield CommandResult({"link": link}, _qr_code(link), link, messages=message)
-    origin = console.origin if directory else _configured_origin()
-    secret = link.rpartition(LINK_PATH)[2]
     device = decode(as_console(lambda: _wait_for_device(console, name, secret)).encode(), DeviceSigned[Device])
     file = console.device_request_file(name)
     if (device.record.approver, device.record.origin) != (name, origin):
@@ -90,7 +89,8 @@ def _configured_origin() -> str:
     return normalize_origin(origins[-1])
 
 
-def _create_link(console: ConsoleDirectory, name: str) -> str:
+def _create_invitation(console: ConsoleDirectory, name: str) -> str:
+    """Return the secret of a new invitation."""
     if not console.origin:
         raise CallerError(
             f"No shared console has run with {console.path.parent}. Start it first: acp console --origin URL --listen "
@@ -98,7 +98,7 @@ def _create_link(console: ConsoleDirectory, name: str) -> str:
         )
     secret = console.invitations.invite(name)
     console.device_request_file(name).unlink(missing_ok=True)
-    return console.origin + LINK_PATH + secret
+    return secret
 
 
 def _qr_code(link: str) -> Text:
@@ -127,8 +127,8 @@ def _enroll(node_dir: Path, device: DeviceSigned[Device]) -> list[str]:
             return [proposal.id, *warnings, f"No vote was cast. To vote anyway, run as the node's user: {command}"]
         if not any(APPROVER + change.approver in group for group in client.epoch().rules.approval.groups.values()):
             warnings.append(
-                f"Warning: {change.approver} is in no group, so their votes do not count. Check the name, or add it "
-                "with acp admin rules propose."
+                f"Warning: {change.approver} is in no group, so their votes do not count. Add the name with acp admin "
+                "rules propose, or undo a typo with acp admin approvers remove."
             )
         return [
             proposal.id,
