@@ -11,6 +11,8 @@ from tests.unit.permits.test_charging import CALL, Cluster
 
 from replication.permits import transport
 
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
 
 def test_refusal_to_sign_counts_for_its_own_call_and_not_for_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
     error = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())

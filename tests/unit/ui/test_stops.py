@@ -214,6 +214,7 @@ def test_release_form_approves_no_other_proposal(forged: dict[str, Any]) -> None
     console = AsyncMock(require_user=Mock(), cache=Mock(rules=ClusterRules()))
     console.read_form.return_value = {"action": "release", "seen": "1", "nonce": "n"}
     console.find_proposal.return_value = Mock(**{"action": "release", "target": "agent-7", "seen": 1} | forged)
+    console.cache.reread = AsyncMock()
     with pytest.raises(HTTPException, match="502"):
         asyncio.run(_propose(console, Mock(query_params={"name": "agent-7"})))
     console.approve.assert_not_called()
