@@ -185,10 +185,10 @@ def test_invite_warns_and_casts_no_vote_that_blocks_a_group(warnings: list[str],
 def test_join_by_name_takes_over_only_the_name_of_its_failed_attempt(
     holder: str, may_replace: bool, tmp_path: Path
 ) -> None:
-    issuer = ["--issuer-dir", str(installed_host.ISSUER.directory), "--ca-dir", str(tmp_path / "ca")]
+    issuer = ["--issuer-dir", str(tmp_path / "state" / "issuer"), "--ca-dir", str(tmp_path / "ca")]
     assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *issuer]) == ExitCode.OK
     (host_services.SIDECAR.directory / UNFINISHED_FILE).write_text(holder)
     installed_host.create_token(JoinOptions(Path()), "crew", ["crew"], None)
-    with IssuerDirectory(installed_host.ISSUER.directory).registry() as registry:
+    with IssuerDirectory(tmp_path / "state" / "issuer").registry() as registry:
         record = registry.get("crew")
     assert (record and record.grant and record.grant.may_replace) is may_replace
