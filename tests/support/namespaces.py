@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -268,17 +269,22 @@ def _hold(directory: Path, *readable: Path) -> None:
     if IS_ROOT:
         _reveal(readable)
 
-    requests = socket.socket(fileno=0)
-    requests.send(b".")
     try:
-        while request := requests.recv(100):
-            family, kind, is_remote = json.loads(request)
-            _call("setns", remote if is_remote else local, CLONE_NEWNET)
-            with socket.socket(family, kind) as created:
-                _call("setns", local, CLONE_NEWNET)
-                socket.send_fds(requests, [b"."], [created.fileno()])
+        # A command can enter the network of the main thread at any moment, so only another thread may change networks.
+        with ThreadPoolExecutor() as thread:
+            thread.submit(_serve_sockets, local, remote).result()
     finally:
         _end_processes()
+
+
+def _serve_sockets(local: int, remote: int) -> None:
+    requests = socket.socket(fileno=0)
+    requests.send(b".")
+    while request := requests.recv(100):
+        family, kind, is_remote = json.loads(request)
+        _call("setns", remote if is_remote else local, CLONE_NEWNET)
+        with socket.socket(family, kind) as created:
+            socket.send_fds(requests, [b"."], [created.fileno()])
 
 
 def _end_processes() -> None:
