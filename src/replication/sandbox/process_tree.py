@@ -26,6 +26,7 @@ import errno
 import logging
 import os
 import pwd
+import re
 import signal
 import subprocess
 import time
@@ -52,6 +53,9 @@ MAX_REAPED: Final = 1000
 PAUSE_SECONDS: Final = 0.1
 """The maximum time to wait for a child to exit before checking the process tree again."""
 
+STOP_SECONDS: Final = 1.0
+"""The total time for which a suspension waits for parents to stop before their children. A program can use it up."""
+
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _CLONE_NEWNS: Final = 0x20000
@@ -59,6 +63,7 @@ _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
 
+_RUNNING_OR_SLEEPING: Final = re.compile(rb"^State:\t[RS]", re.MULTILINE)
 _ACTIVITY_FIELDS: Final = (b"State:", b"voluntary_ctxt_switches:", b"nonvoluntary_ctxt_switches:")
 
 _TO_GROUP: Final = 0x80
@@ -226,6 +231,7 @@ class ProcessTree:
         """Freeze the cgroup or, without a cgroup, send SIGSTOP to every process in the tree."""
         if not self._cgroup and not self._is_suspended:
             self._stopped_jobs = {int(thread) for thread, status in _activity().items() if b"State:\tT" in status}
+            _stop_parents_first()
         self._is_suspended = True
         if self._cgroup:
             self._cgroup.set_frozen(True)
@@ -254,7 +260,7 @@ class ProcessTree:
         if self._cgroup:
             self._cgroup.set_frozen(False)
             return
-        # Parents stop first and continue last. A shell that saw its child stopped would move it to the background.
+        # Parents continue last, for the same reason that they stop first.
         for pid in reversed(descendants()):
             if pid not in self._stopped_jobs:
                 with suppress(PermissionError, ProcessLookupError):
@@ -359,6 +365,19 @@ def _unshare_pids() -> bool:
 
 def _mount_proc() -> bool:
     return bool(_libc.mount(b"proc", b"/proc", b"proc", ctypes.c_ulong(_MS_NOSUID_NODEV_NOEXEC), None) == 0)
+
+
+def _stop_parents_first() -> None:
+    """Stop the processes one at a time. A shell that saw its child stop would move that job to the background.
+
+    The order of the signals is not enough: a shell that waits for a child looks at that child before it obeys SIGSTOP.
+    """
+    deadline = time.monotonic() + STOP_SECONDS
+    for pid in descendants():
+        with suppress(OSError):  # The process has exited, or belongs to another user.
+            os.kill(pid, signal.SIGSTOP)
+            while time.monotonic() < deadline and _RUNNING_OR_SLEEPING.search(Path(f"/proc/{pid}/status").read_bytes()):
+                time.sleep(0.001)
 
 
 def _activity() -> dict[str, bytes]:

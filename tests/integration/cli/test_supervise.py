@@ -281,6 +281,26 @@ def test_supervise_without_status_list_suspends_and_resumes_program(
     assert [state(pid) for pid in running] == ["", "", "", ""]
 
 
+@WITH_AND_WITHOUT_NAMESPACE
+def test_supervise_with_delayed_shell_keeps_its_job_in_the_foreground(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    script = "set -m; sh -c 'echo ready; while [ ! -e done ]; do :; done'; echo $?"
+    process = start_supervised("bash", "-c", script, options=("--grace", "600"))
+    assert first_line(process) == "ready"
+    running = programs(fleet.directory)
+    for pid in running:  # As on a busy host, a signal wakes the shell, which then waits for the job's processor.
+        os.sched_setaffinity(pid, {min(os.sched_getaffinity(0))})
+        os.sched_setscheduler(pid, os.SCHED_BATCH, os.sched_param(0))
+    for _ in range(5):
+        fleet.delete_status_list()
+        until(lambda: all(state(pid) in ("T", "") for pid in running), "no process runs")
+        fleet.refresh()
+        until(lambda: all(state(pid) != "T" for pid in running), "no process is suspended")
+    (fleet.directory / "done").touch()
+    assert process.communicate(timeout=60)[0] == "0\n"
+
+
 def test_supervise_without_status_list_exits_75_after_grace_period(
     fleet: Fleet, start_supervised: Callable[..., Supervisor]
 ) -> None:
