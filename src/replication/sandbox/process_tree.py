@@ -63,7 +63,7 @@ _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
 
-_RUNNING_OR_SLEEPING: Final = re.compile(rb"^State:\t[RS]", re.MULTILINE)
+_NOT_STOPPED: Final = re.compile(rb"^State:\t[RS]", re.MULTILINE)
 _ACTIVITY_FIELDS: Final = (b"State:", b"voluntary_ctxt_switches:", b"nonvoluntary_ctxt_switches:")
 
 _TO_GROUP: Final = 0x80
@@ -368,16 +368,22 @@ def _mount_proc() -> bool:
 
 
 def _stop_parents_first() -> None:
-    """Stop the processes one at a time. A shell that saw its child stop would move that job to the background.
+    """Stop one generation at a time. A shell that saw its child stop would move that job to the background.
 
     The order of the signals is not enough: a shell that waits for a child looks at that child before it obeys SIGSTOP.
+    Each generation needs a new scan, because a process outside the tree can get one of the PIDs during a wait.
     """
     deadline = time.monotonic() + STOP_SECONDS
-    for pid in descendants():
-        with suppress(OSError):  # The process has exited, or belongs to another user.
-            os.kill(pid, signal.SIGSTOP)
-            while time.monotonic() < deadline and _RUNNING_OR_SLEEPING.search(Path(f"/proc/{pid}/status").read_bytes()):
-                time.sleep(0.001)
+    depth = 0
+    while time.monotonic() < deadline and depth < len(generations := _generations()):
+        for pid in generations[depth]:
+            with suppress(PermissionError, ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+        for pid in generations[depth]:
+            with suppress(OSError):  # The process has exited.
+                while time.monotonic() < deadline and _NOT_STOPPED.search(Path(f"/proc/{pid}/status").read_bytes()):
+                    time.sleep(0.001)
+        depth += 1
 
 
 def _activity() -> dict[str, bytes]:
@@ -393,6 +399,11 @@ def _activity() -> dict[str, bytes]:
 
 def descendants(excluded: Sequence[int] = ()) -> list[int]:
     """Return the PIDs of this process's descendants, parents first, without `excluded` and their descendants."""
+    return [pid for generation in _generations(excluded) for pid in generation]
+
+
+def _generations(excluded: Sequence[int] = ()) -> list[list[int]]:
+    """Return the PIDs of this process's children, then those of its grandchildren, and so on."""
     children = defaultdict[int, list[int]](list)
     # pathlib is five times slower, and the scan must keep up with a process that forks rapidly.
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
@@ -404,10 +415,7 @@ def descendants(excluded: Sequence[int] = ()) -> list[int]:
         if not fields or int(pid) in excluded:
             continue
         children[int(fields.split(b" ", 2)[1])].append(int(pid))
-    found: list[int] = []
-    unvisited = [os.getpid()]
-    while unvisited:
-        child_pids = children.pop(unvisited.pop(), [])
-        found += child_pids
-        unvisited += child_pids
-    return found
+    generations = [[os.getpid()]]
+    while generation := [pid for parent in generations[-1] for pid in children.pop(parent, [])]:
+        generations.append(generation)
+    return generations[1:]
