@@ -33,6 +33,7 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.local import dev_container, dev_policy
+from replication.cli.local.dev_policy import dir_flag_quoted
 from replication.cli.local.dev_sample import run_sample, sample_command
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
@@ -229,7 +230,7 @@ def _next_steps(directory: Path, sidecar: str, first: NodeDirectory) -> Iterator
     yield "  Sandbox Claude Code:         acp run -- claude"
     yield "  See what the agents do:      acp agents, acp permits --follow"
     if followed_source(first.path) == directory.resolve() / SHADOW_FILE.name:
-        yield f"  Write an enforcing policy:   acp policy draft{dev_policy.dir_flag_quoted(directory)}"
+        yield f"  Write an enforcing policy:   acp policy draft{dir_flag_quoted(directory)}"
 
 
 def _print_link(link: str, introduction: Sequence[str]) -> None:
