@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from tests.support.approvers import Phone
 from tests.support.checkpoints import catch_up, installed, new_store, prepare
 from tests.support.ledger_builder import LedgerBuilder
+from tests.support.limits import agreed, charge, charge_command, review_of
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
@@ -34,6 +35,7 @@ from replication.schema.records import (
     AddDevice,
     Approval,
     ApprovedChange,
+    ChargeRequest,
     EnrollApprover,
     NewView,
     Proposal,
@@ -80,7 +82,7 @@ class CommandStream:
         rng = random.Random(seed)
         self.rng = rng
         self.repairs_clock = seed % 4 == 1  # A repair ends every open proposal, so most streams have none.
-        self.kinds = KINDS + 12 * ("grant",) * (seed % 4 == 2)
+        self.kinds = KINDS + 12 * ("grant", "call") * (seed % 4 == 2) + 12 * ("limit",) * (seed % 8 in (5, 6))
         self.rules = self.draw_rules({"m1", "m2"})
         voters = rng.choice((3, 4, 4, 5, 7))
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
@@ -168,6 +170,8 @@ class CommandStream:
             return [*builder.votes(proposal, approve=" ".join(builder.epoch.ids), reason="clear")]
         if kind == "grant":
             return self.grant_or_revocation(voter)
+        if kind == "limit":
+            return self.limited_call(voter)
         if kind == "call":
             return self.overlapping(self.pending_call(voter))
         if kind == "close" and proposal.call is not None:
@@ -202,7 +206,20 @@ class CommandStream:
         agent = rng.choice(("a", "a/b", "a/c", "b"))
         self.requests.append(self.builder.request(agent, enforcer=rng.choice("eef"), fixed_parts=rng.choice((1, 1, 2))))
         request = rng.choice((self.requests[-1], *self.requests[-2:]))
-        return self.builder.pending_call(request, by=voter, withdrawal_key=rng.choice(("", "", "", "secret")))
+        permit = self.builder.reviewed(request)
+        if grants := self.builder.store.state.grants.by_number:
+            permit = self.builder.with_grant(permit, rng.choice((*grants,)), " ".join(self.builder.epoch.ids[1:]))
+        return self.builder.pending_call(permit, by=voter, withdrawal_key=rng.choice(("", "", "", "secret")))
+
+    def limited_call(self, voter: str) -> list[Body]:
+        """Return a request for a charge, or the review of a limited call. Few such calls fit their limit."""
+        rng = self.rng
+        amount = charge(rng.choice((100, 600)), per=rng.choice(("", "x")), exceeded=rng.choice(("deny", "review")))
+        word = rng.choice(("", "review", "warn"))
+        permit = agreed(self.builder, amount, word=word, agent=rng.choice("ac"))
+        if word:
+            return self.overlapping(review_of(self.builder, permit, voter))
+        return [charge_command(self.builder, permit, voter)]
 
     def grant_or_revocation(self, voter: str) -> list[Body]:
         builder = self.builder
@@ -428,6 +445,8 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
                 continue  # After its block, an early vote is rejected before the committed votes are checked.
             if early.reason in ("PROPOSAL_TOO_OLD", "CALL_TOO_OLD") and late.reason == "DUPLICATE":
                 continue  # A newer proposal for the same permit request was accepted.
+            if isinstance(record, ChargeRequest) and (early.reason, late.reason) == ("DUPLICATE", "CALL_TOO_OLD"):
+                continue  # The ledger forgets a charged request when its verdicts expire, and never charges it again.
             # A finished proposal keeps only the value of each vote, without its revision or reason.
             if not {"ALREADY_VOTED", "REASON_REQUIRED"} & {early.reason, late.reason}:
                 assert late.accepted == early.accepted
@@ -454,4 +473,5 @@ def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
         "revocation",
         "verdicts",
         "clock",
+        "charge",
     }
