@@ -44,6 +44,7 @@ from replication.schema.records import (
     RemoveApprover,
     RemoveDevice,
     Revoke,
+    RevokeGrant,
     Signed,
     SignedBallot,
     Tally,
@@ -404,6 +405,7 @@ def test_nodes_that_prune_at_any_time_or_start_from_a_checkpoint_agree(seed: int
 
 @given(seeds)
 @example(451)  # An early vote repeats a committed vote.
+@example(530)  # An approver who has revoked a grant is removed.
 @FEW
 def test_final_outcome_of_command_never_changes(seed: int) -> None:
     """A permanently rejected item stays rejected, and an accepted item stays accepted."""
@@ -426,8 +428,9 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
         record = getattr(command.body, "record", None)
         state = builder.application.state
         record = record.statement.record if isinstance(record, Relay) else record
-        if isinstance(record, Approval) and state.approvers.get(record.approver) != approvers.get(record.approver):
-            continue  # An approval ends when its device is removed.
+        approver = record.approver if isinstance(record, Approval | RevokeGrant) else ""
+        if state.approvers.get(approver) != approvers.get(approver):
+            continue  # A statement ends when its device is removed.
         if isinstance(record, VerdictRoot | AddDevice | RemoveDevice):
             # Only the newest record is remembered, so an older one is not recognized as a duplicate. It still has no
             # effect.
