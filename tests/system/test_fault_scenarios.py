@@ -116,8 +116,9 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     monkeypatch.syspath_prepend(tmp_path)
     Path("mine.toml").write_text('[tools.Bash]\ncontent = ["command"]\ndeny = \'!args.command.startsWith("touch")\'\n')
     Path("mine.py").write_text(
+        "from replication.policy import ToolCallInput\n"
         "def judge(call):\n"
-        "    if call.action == 'permit':\n"
+        "    if isinstance(call, ToolCallInput):\n"
         "        return 'allow' if call.arguments['command'].startswith('touch') else 'deny'\n"
     )
     lines = ({"command": f"{program} {tmp_path}/executed", "label": "ordinary"} for program in ("touch", "mkdir"))
