@@ -84,7 +84,7 @@ def history(fast_signatures: None, tmp_path: Path) -> History:
     builder.approved_permit(builder.request())
     history.archive()
     builder.change(Remove("x1"))
-    builder.block(*builder.votes(first, "m3 m4"))
+    builder.block(*builder.votes(first, "m4 m3"))  # The log and the tally's encoding differ in their order.
     builder.decide("quarantine", "held")
     builder.decide(reject=True)
     history.archive()
