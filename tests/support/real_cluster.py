@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -36,6 +37,7 @@ from replication.gate.gate import Gate
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.genesis import Genesis
 from replication.schema.records import Receipt, Signed
+from replication.storage.database import ArchivedError
 from replication.verify import verify_export
 from replication.verify.genesis_file import load_genesis
 
@@ -273,10 +275,20 @@ class Cluster:
         """
         self.settle()
         with self.client("viewer") as client:
-            exports = {node: [f"{line}\n".encode() for line in client.export_chain(node=node)] for node in self.ids}
+            exports = {node: until(partial(_export, client, node), "a whole export") for node in self.ids}
         for lines in exports.values():
             verify_export(lines, self.genesis)
         return exports
+
+
+def _export(client: Client, node: str) -> list[bytes] | None:
+    """Return a node's export, or None if a checkpoint has interrupted it. Nodes archive at any time."""
+    try:
+        return [f"{line}\n".encode() for line in client.export_chain(node=node)]
+    except NotFoundError as error:
+        if error.reason != ArchivedError.reason:
+            raise
+        return None
 
 
 def error_details(error: Any) -> tuple[str, str, list[str]]:
