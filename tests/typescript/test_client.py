@@ -117,7 +117,9 @@ def test_quarantine_during_wait_blocks_agent(node: Node, cluster: Cluster, agent
 
 def test_600_simultaneous_calls_with_one_signal_all_get_permits(node: Node, agent: str) -> None:
     with node.start("calls.js", [call("protect", agent, {"amount": number}) for number in range(600)]) as program:
-        assert program.result() == [{"ran": {"amount": number}} for number in range(600)]
+        results = zip(range(600), program.result(), strict=True)
+        wrong = [result for number, result in results if result != {"ran": {"amount": number}}]
+        assert not wrong, wrong[0]  # A comparison of the whole lists would take minutes to explain.
         assert program.log.read_text() == ""
 
 
