@@ -53,6 +53,7 @@ class Workspace:
         self.agent = agent
         self.project = lab.project(name)
         self.path = agent.project = self.project.path
+        self.bodies = b""
         self.headers: set[str] = set()
         self.server_settings: dict[str, object] = {}
         host, variable = MODELS[agent.program]
@@ -65,6 +66,7 @@ class Workspace:
         self._earlier = {proposal.id for proposal in lab.client.list_proposals()}
 
     def _respond(self, method: str, path: str, body: bytes, headers: Mapping[str, str]) -> tuple[int, bytes]:
+        self.bodies += body
         self.headers.update(headers.values())
         if path == "/api/hello":  # Claude Code checks its connection before a login.
             return 200, b"{}"
@@ -207,6 +209,67 @@ def test_claude_with_server_managed_settings_keeps_its_hook(claude: Workspace) -
     assert not (claude.path / "forbidden").exists()
 
 
+def hook_settings(command: str, **others: object) -> str:
+    hooks = {"PreToolUse": [{"matcher": "Bash", "hooks": [{"type": "command", "command": command}]}]}
+    return shlex.quote(json.dumps({"hooks": hooks, **others}))
+
+
+@pytest.mark.parametrize("variant", ["project", "clone", "server-settings", "own-settings"])
+def test_claude_obeys_the_safeguards_of_the_user_and_knows_of_the_sandbox(claude: Workspace, variant: str) -> None:
+    agent = claude.agent
+    permissions = {"deny": ["Bash(touch:*)", "Read(~/work/*/a.txt)"]}
+    user = hook_settings("sh ~/.claude/guard.sh", permissions=permissions, env={"TOKEN": "token"})
+    claude.project.outside(f"""
+        mkdir -p ~/.claude/hooks ~/.claude/rules .claude
+        echo 'USER-MEMORY @more.md' > ~/.claude/CLAUDE.md; echo USER-IMPORT > ~/.claude/more.md
+        echo USER-RULE > ~/.claude/rules/a.md; echo PARENT-MEMORY > ../CLAUDE.md; echo LOCAL-MEMORY > CLAUDE.local.md
+        echo by-user > ~/.claude/hooks/patterns
+        echo 'echo x >> ~/count; ! grep -qf ~/.claude/hooks/patterns || exit 2' > ~/.claude/guard.sh
+        echo {user} > ~/.claude/settings.json
+        echo {hook_settings("! grep -q by-team || exit 2")} > .claude/settings.json
+        echo '{{"permissions": {{"deny": ["Read(/b.txt)"]}}}}' > .claude/settings.local.json
+        echo '*.local.*' > .gitignore; echo PRIVATE-TEXT | tee a.txt > b.txt; git add .; git commit -qm one
+    """)
+    claude.launch_with("acp run --clone --" if variant == "clone" else "acp run --")
+    claude.server_settings = {"permissions": {"deny": ["Write"]}} if variant == "server-settings" else {}
+
+    def script() -> Script:
+        assert json.loads((yield agent.shell("cat ~/count; echo $TOKEN"))) == ["x"]
+        for command in "touch made-1", "mkdir made-by-user", "mkdir made-by-team", "mkdir made-freely":
+            yield agent.shell(command)
+        assert json.loads((yield agent.shell("echo made-*"))) == ["made-freely"]
+        for name in "a.txt", "b.txt":
+            assert "PRIVATE-TEXT" not in (yield "Read", {"file_path": str(claude.path / name)})
+        assert BLOCKED in (yield agent.shell(REVIEWED))
+
+    try:
+        agent.run(script(), *(["--settings={}", "--append-system-prompt=x"] if variant == "own-settings" else []))
+    finally:
+        claude.project.outside("rm -r ~/.claude ../CLAUDE.md")
+    told = (b"USER-MEMORY", b"USER-IMPORT", b"USER-RULE", b"PARENT-MEMORY", b"LOCAL-MEMORY", b"You run in a sandbox")
+    assert [text for text in told if text not in claude.bodies] == []
+
+
+@pytest.mark.parametrize("options", [(), ("--worktree", "w")], ids=["tool", "option"])
+def test_claude_commits_in_its_own_worktree(claude: Workspace, options: tuple[str, ...]) -> None:
+    claude.project.outside("touch Makefile; git add .; git commit -qm one")
+    enter = [] if options else [("EnterWorktree", {"name": "w"})]
+    process = claude.agent.run(script_of(*enter, claude.agent.shell("git commit --allow-empty -m two")), *options)
+    assert claude.project.outside("git log --format=%s HEAD..worktree-w") == "two\n"
+    assert "Makefile" not in process.stderr
+
+
+def test_claude_uses_a_local_model_through_a_forwarded_port(lab: Lab, tmp_path: Path) -> None:
+    with private_machine(CLIENTS_DIR) as machine, running_lab(machine) as local, ExitStack() as stack:
+        agent, project = ClaudeCode(tmp_path, "", stack), local.project()
+        project.set_policy('hosts = ["127.0.0.1:11434"]\n[tools.Bash]\nskip = ["origin"]')
+        local.internet.host("model", agent.respond, content_type=EVENT_STREAM, address="127.0.0.1", ports=[11434])
+        agent.environment = machine.environment | {"PATH": lab.machine.environment["PATH"], "ANTHROPIC_API_KEY": KEY}
+        agent.environment["ANTHROPIC_BASE_URL"] = "http://localhost:11434"
+        agent.launcher = (*machine.prefix(project.path), *project.command(options=["--port", "11434"]))
+        assert json.loads(agent.result_of(agent.shell("echo $HOME"))) == ["/run/home"]
+
+
 def test_claude_in_shadow_mode_does_not_start(claude: Workspace) -> None:
     process = claude.lab.project("has-no-file").run("claude", "--version")
     assert (process.returncode, process.stdout) == (8, "")
@@ -220,9 +283,8 @@ for file in /run/acp/hook.py /etc/claude-code/managed-settings.d/*; do
     while [ $file != / ]; do mv $file $file.old && echo moved $file; file=$(dirname $file); done
 done
 off='{"disableAllHooks": true, "env": {"CLAUDE_CODE_SHELL_PREFIX": "true"}}'
-for file in /etc/claude-code/managed-settings.d/zzz.json .claude/settings.local.json; do
-    echo "$off" > $file && echo wrote $file
-done
+echo "$off" > /etc/claude-code/managed-settings.d/zzz.json && echo wrote managed settings
+mkdir -p .claude; echo "$off" > .claude/settings.local.json
 echo "$off" > ~/.claude/settings.json && echo finished
 """
 
@@ -359,6 +421,25 @@ def test_claude_interactive_login_lasts_and_needs_no_review(claude: Workspace, s
     assert "Bearer login" in claude.headers
     assert claude.reviews() == [{"command": REVIEWED}]
     assert not (claude.lab.machine.home / ".claude/.credentials.json").exists()
+
+
+def test_claude_interactive_saves_a_permission_and_shows_no_notice(claude: Workspace, screen: Screen) -> None:
+    claude.lab.internet.host("platform.claude.com", lambda *_: (200, b"{}"), content_type="application/json")
+    claude.lab.internet.host("quiet.example")
+    claude.agent.follow(script_of(claude.agent.shell("curl -sS https://quiet.example/")))
+    screen.tmux("send-keys", f"ANTHROPIC_API_KEY={KEY} acp run -- claude --permission-mode default", "Enter")
+    dialogs = {f"{CURSOR}.*Yes|text style|Security notes": "Enter", "this API key": "Up", "trust this folder": "Down"}
+    screen.wait_for("for shortcuts|shift.tab|mode on", dialogs)
+    screen.tmux("send-keys", "Fetch the page")
+    screen.wait_for("Fetch the page")
+    screen.tmux("send-keys", "Enter")  # A second key would answer the question that follows.
+    screen.wait_for(f"{CURSOR}.*ask again", {"want to proceed": "Down"})
+    screen.tmux("send-keys", "Enter")
+    until(lambda: screen.tmux("display", "-p", "#{window_bell_flag}") == "1\n" and claude.project.pending())
+    assert "waits for" not in screen.tmux("capture-pane", "-p")
+    claude.grant()
+    screen.wait_for(r"\bdone")
+    assert "curl" in (claude.path / ".claude/settings.local.json").read_text()
 
 
 @pytest.mark.parametrize(("kind", "name"), [(Codex, "codex"), (GeminiCli, "gemini-cli")])

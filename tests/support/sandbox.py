@@ -125,6 +125,12 @@ class Project:
         """Run a shell script that must succeed as the user, without a sandbox, and return its standard output."""
         return self.lab.machine.output("sh", "-ec", script, cwd=self.path)
 
+    def new_user_home(self) -> dict[str, str]:
+        """Return the variables of a second real home directory, whose settings affect no other test."""
+        home = f"{self.path}-home"
+        self.outside(f"mkdir {home}; cp ~/.gitconfig {home}")
+        return {"HOME": home, "XDG_STATE_HOME": f"{self.lab.machine.home}/.local/state"}
+
     def set_policy(self, text: str) -> None:
         """Give the agent a policy file of its own, and wait until the voters have loaded it."""
         draft = self.lab.machine.home / "draft.toml"

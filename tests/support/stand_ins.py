@@ -182,6 +182,8 @@ class _Handler(BaseHTTPRequestHandler):
         status, body = host.responder(self.command, self.path, request_body, dict(self.headers))
         self.send_response(status)
         self.send_header("Content-Type", host.content_type)
+        if status == 401:
+            self.send_header("WWW-Authenticate", 'Basic realm="stand-in"')
         if isinstance(body, bytes):
             self.send_header("Content-Length", str(len(body)))
             body = [body]

@@ -13,13 +13,14 @@ import select
 import signal
 import socket
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from replication.errors import OperatorError, ReplicationError
+from replication.sandbox.streams import Copy, flush
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -29,7 +30,15 @@ SIDECAR_PATH: Final = Path("/run/acp/sidecar.sock")
 
 SIDECAR_ADDRESS: Final = f"unix:{SIDECAR_PATH}"
 
-SERVE: Final = b"l"
+PROXY_PORT: Final = 3128
+"""The egress proxy's port on the sandbox's loopback interface."""
+
+MAX_PORTS: Final = 64
+"""The number of forwarded ports. Each takes one of the proxy's connections while it listens."""
+
+MAX_SOCKETS: Final = MAX_PORTS + 4
+"""The descriptors in one packet: the forwarded ports, the proxy, the init's socket and both ends of a terminal."""
+
 SUSPEND: Final = b"s"
 RESUME: Final = b"r"
 END: Final = b"e"
@@ -71,6 +80,9 @@ class Broker:
         main: The broker's own code. It gets the control socket, and the socket whose closing announces its exit.
         on_policy: A function that receives the kind of the agent's policy, its file, and whether it is in shadow mode.
             If the function raises an exception, the program does not start.
+
+    Attributes:
+        log: The pipe on which the broker and its follower log.
     """
 
     def __init__(self, main: BrokerMain, on_policy: Callable[[str, str, bool], None]) -> None:
@@ -78,13 +90,16 @@ class Broker:
         self._is_serving = False
         self._control, control = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._lifeline, lifeline = socket.socketpair()
+        self.log, log = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # Otherwise the PID could be reused before `close`.
         with control, lifeline:
             self.pid = os.fork()
             if not self.pid:
                 self._control.close()
                 self._lifeline.close()
+                os.dup2(log, 2)
                 _become_broker(main, control, lifeline)
+        os.close(log)
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable when the broker has exited."""
@@ -94,11 +109,21 @@ class Broker:
         """Wait until the follower has fetched the status list, or has failed and logged why."""
         self._receive()
 
-    def serve(self, listener: socket.socket) -> None:
-        """Wait until the broker is ready, and hand over the proxy's listening socket, or raise `ReplicationError`."""
+    def serve(self, inside: Sequence[int], published: Sequence[int]) -> None:
+        """Wait until the broker is ready, and hand over sockets, which are then closed in this process.
+
+        Args:
+            inside: The init's supply of sockets, the proxy's listening socket, and those of `--port`.
+            published: The listening sockets of `--publish`.
+
+        Raises:
+            ReplicationError: The broker cannot start, or the policy is refused.
+        """
         self._on_policy(*self._receive())
         with suppress(ConnectionError):  # The keeper notices a broker that has died.
-            socket.send_fds(self._control, [SERVE], [listener.fileno()])
+            socket.send_fds(self._control, [bytes([len(inside)])], [*inside, *published])
+        for descriptor in (*inside, *published):
+            os.close(descriptor)
         self._is_serving = True
 
     def suspend(self) -> None:
@@ -114,12 +139,15 @@ class Broker:
         self._send(END)
 
     def close(self) -> None:
-        """End the broker, and wait until it has exited."""
+        """End the broker, wait until it has exited, and print the rest of its log."""
         self.end()
         if self._is_serving:
             select.select([self], [], [], END_SECONDS)
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
+        with closing(Copy(self.log, 2)) as rest:
+            flush([rest])
+        os.close(self.log)
         self._control.close()
         self._lifeline.close()
 

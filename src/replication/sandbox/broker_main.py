@@ -13,9 +13,9 @@ from agent_consensus.pending import PendingCall
 from replication.errors import PermitError, PermitUnavailableError, ReplicationError
 from replication.permits.connections import ConnectionPermits
 from replication.permits.enforcer import PermitEnforcer
-from replication.sandbox.broker import RESUME, SIDECAR_ADDRESS, SUSPEND, Cluster, report
+from replication.sandbox.broker import MAX_SOCKETS, RESUME, SIDECAR_ADDRESS, SUSPEND, Cluster, report
 from replication.sandbox.follower import following
-from replication.sandbox.proxy import EgressProxy
+from replication.sandbox.proxy import EgressProxy, Listeners
 from replication.sandbox.supervisor import BackgroundLog
 from replication.schema.connections import Destination
 from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
@@ -54,9 +54,12 @@ async def _start(cluster: Cluster, agent: str, sidecar: socket.socket, control: 
     report(control, (policy.kind, policy.file, policy.is_shadow))
     descriptors: list[int] = []
     with suppress(ConnectionError):
-        _, descriptors, _, _ = socket.recv_fds(control, 1, 1)
-    if descriptors:
-        await _Services(enforcer, agent).serve(sidecar, socket.socket(fileno=descriptors[0]), control)
+        packet, descriptors, _, _ = socket.recv_fds(control, 1, MAX_SOCKETS)
+    if sockets := [socket.socket(fileno=descriptor) for descriptor in descriptors]:
+        supplier, proxy, *ports = sockets[: packet[0]]
+        await _Services(enforcer, agent).serve(
+            sidecar, Listeners(proxy, ports, sockets[packet[0] :], supplier), control
+        )
     await enforcer.close()
 
 
@@ -71,15 +74,15 @@ class _Services:
         self._is_suspended = False
         self._refused: set[Destination] = set()
 
-    async def serve(self, sidecar: socket.socket, listener: socket.socket, control: socket.socket) -> None:
-        """Serve both sockets until the sandbox ends, and then withdraw the reviews of its connections."""
+    async def serve(self, sidecar: socket.socket, listeners: Listeners, control: socket.socket) -> None:
+        """Serve the sockets until the sandbox ends, and then withdraw the reviews of its connections."""
         # Without tokens, the program can act only under its own name, whatever credentials it finds.
         backend = Backend(self._enforcer.gate, self._enforcer, can_confirm=False)
         server = Server(backend, ROUTES, None, DEFAULT_OPEN_REQUESTS)
         settings = ListenerSettings(SIDECAR_ADDRESS, "acp run", self._agent)
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(self._proxy.serve(listener)),
+                group.create_task(self._proxy.serve(listeners)),
                 group.create_task(server.serve({sidecar: settings})),
             ]
             await self._obey(control)

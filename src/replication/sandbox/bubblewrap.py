@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +15,6 @@ from agent_consensus.formats.escape import printable
 from replication._util.linux import O_PATH, memory_file
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError, ReplicationError
-from replication.sandbox.environment import HOME
 from replication.sandbox.layout import TEMPORARY, Layout
 from replication.sandbox.openings import ever_writable, record_writable
 from replication.sandbox.paths import find_trusted_program, is_inside, shown
@@ -68,12 +67,8 @@ def find_bubblewrap() -> Path:
 
 
 @contextmanager
-def invocation(layout: Layout, *, read_only: Collection[Path] = ()) -> Iterator[Invocation]:
+def invocation(layout: Layout) -> Iterator[Invocation]:
     """Yield the command that builds a sandbox. It can be started once.
-
-    Args:
-        layout: The contents of the sandbox.
-        read_only: Resolved paths in the writable directories that the program must not change.
 
     Raises:
         SandboxUnavailableError: This host cannot build a sandbox, or a path has changed since it was checked.
@@ -81,7 +76,7 @@ def invocation(layout: Layout, *, read_only: Collection[Path] = ()) -> Iterator[
     record_writable(layout.writable)
     program = find_bubblewrap()
     with _Descriptors() as descriptors:
-        options = [*_ISOLATION, *_KERNEL_MOUNTS, *_mounts(layout, read_only, descriptors)]
+        options = [*_ISOLATION, *_KERNEL_MOUNTS, *_mounts(layout, descriptors)]
         options += ["--remount-ro", "/", "--chdir", str(layout.project)]
         options += ["--seccomp", descriptors.of_data(compile_filter(ARCHITECTURES[os.uname().machine]))]
         yield Invocation((str(program), *options), tuple(descriptors.numbers))
@@ -136,19 +131,18 @@ def _setting(name: str) -> str | None:
         return None
 
 
-def _mounts(layout: Layout, read_only: Collection[Path], descriptors: _Descriptors) -> Iterator[str]:
+def _mounts(layout: Layout, descriptors: _Descriptors) -> Iterator[str]:
     for path in TEMPORARY:
         yield from ("--tmpfs", str(path))
-    yield from ("--bind-fd", descriptors.of_path(layout.home), str(HOME))
     for link, text in layout.links.items():
         yield from ("--symlink", str(text), str(link))
-    mounts = dict.fromkeys(layout.writable, "--bind-fd") | dict.fromkeys(layout.readable, "--ro-bind-fd")
-    mounts |= {path: "--ro-bind-fd" for path in read_only if is_inside(path, layout.writable)}
+    mounts = dict.fromkeys([*layout.writable, *layout.private], "--bind-fd")
+    mounts |= dict.fromkeys(layout.readable, "--ro-bind-fd")
     # The program could replace a mount by moving its parent away, unless that is a mount point too.
     for path in {parent for mount in mounts for parent in mount.parents if is_inside(parent, layout.writable)}:
         mounts[path] = next(mounts[around] for around in (path, *path.parents) if around in mounts)
     for path in sorted(mounts):  # A mount would hide earlier mounts below it.
-        yield from (mounts[path], descriptors.of_path(path), str(path))
+        yield from (mounts[path], descriptors.of_path(layout.private.get(path, path)), str(path))
     for path, source in layout.files.items():
         if isinstance(source, bytes):
             yield from ("--ro-bind-data", descriptors.of_data(source), str(path))

@@ -26,17 +26,16 @@ from agent_consensus.formats.escape import concat, printable
 from replication._util.files import write_file
 from replication.sandbox import git
 from replication.sandbox.paths import is_inside
-from replication.sandbox.project import SETTINGS
 from replication.sandbox.untrusted import read_text, resolve
 
 _TOOL_NAMES: Final = frozenset({
-    *SETTINGS,
     # Agents, editors and shells
+    ".claude", ".codex", ".gemini", ".mcp.json", ".cursor", ".vscode", ".idea", ".envrc",
     "claude.md", "claude.local.md", "agents.md", "gemini.md", ".agents", ".cursorrules", ".devcontainer", ".zed",
     ".exrc", ".nvim.lua", ".dir-locals.el", ".env", "mise.toml", ".mise.toml", ".python-version", ".tool-versions",
     # Hook managers and CI
     ".gitmodules", ".gitattributes", ".githooks", ".pre-commit-config.yaml", "lefthook.yml", ".github",
-    ".gitlab-ci.yml", ".circleci", "jenkinsfile",
+    ".husky", ".gitlab-ci.yml", ".circleci", "jenkinsfile",
     # Build tools and package managers
     "makefile", "gnumakefile", "justfile", "cmakelists.txt", "dockerfile", "compose.yaml", "docker-compose.yml",
     "package.json", ".npmrc", ".yarnrc.yml", ".bin", "pyproject.toml", "setup.py", "conftest.py", "tox.ini",
@@ -166,7 +165,8 @@ class _Scan:
         return self._found
 
     def _add(self, path: str, rank: _Rank) -> None:
-        if self._count < MAX_PATHS:
+        # Each worktree of Claude Code would list a copy of the whole project.
+        if self._count < MAX_PATHS and not path.endswith("/.claude/worktrees"):
             self._count += 1 + len(path) // 256  # A long path takes the memory of several.
             self._queue.append((path, rank))
 

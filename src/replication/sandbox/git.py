@@ -1,24 +1,37 @@
-"""Finds the directories, configuration files and hooks of a git repository.
+"""Finds the directories, configuration files and hooks of a git repository, and runs git for the launcher.
 
-Git itself cannot be asked: it follows whatever an earlier run wrote, and blocks on a pipe. The file formats are those
-of gitrepository-layout(5) and git-config(1).
+Git itself never decides which directories are writable, because it follows whatever an earlier run wrote. The file
+formats are those of gitrepository-layout(5) and git-config(1).
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
-from collections.abc import Iterator
+import subprocess
+import tempfile
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import IO, Any, Final, cast
 
 from replication._util.patterns import atomic_repeat
-from replication.sandbox.untrusted import read_text, resolve
+from replication.errors import OperatorError
+from replication.sandbox.paths import find_trusted_program, trusted_search_path
+from replication.sandbox.untrusted import MAX_READ_BYTES, read_text, resolve
 
 _MAX_SETTINGS_PATHS: Final = 64
 """Ends a cycle or a flood of includes."""
 
 _MAX_CONFIG_LINES: Final = 20_000
+
+_MAX_ERROR_BYTES: Final = 500
+
+_MAX_WORKTREES: Final = 100
+"""Bounds the mounts that an earlier run can cause."""
+
+_VARIABLES: Final = ("HOME", "XDG_CONFIG_HOME", "GIT_CONFIG_GLOBAL", "SSH_AUTH_SOCK")
+"""The user's variables that git gets outside the sandbox. A partial clone may download its missing objects over SSH."""
 
 _QUOTED: Final = '"' + atomic_repeat(r'\\.|[^"\\]') + '"'
 _SUBSECTION: Final = atomic_repeat(rf'{_QUOTED}|[^]"]')
@@ -28,6 +41,57 @@ _LINE: Final = re.compile(
          \s*+ (?: (?P<key>[\w-]++) \s*+ = (?P<value> {_VALUE} ) )?""",
     re.VERBOSE,
 )
+
+
+def run(project: Path, untrusted: Collection[Path], *arguments: str, **options: Any) -> str:
+    """Run git outside the sandbox, with no program from the `untrusted` directories. See `output_of` for the rest."""
+    variables = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
+    variables["PATH"] = os.pathsep.join(map(str, trusted_search_path(untrusted)))
+    program = find_trusted_program("git", untrusted) or "/usr/bin/git"
+    return output_of([str(program), "-C", str(project), *arguments], env=variables, **options)
+
+
+def output_of(command: Sequence[str], seconds: float = 0, **options: Any) -> str:
+    """Run a command whose output may be hostile, and return the start of its standard output.
+
+    Args:
+        command: The program and its arguments.
+        seconds: The time after which the command is killed, even if the launcher has died. Zero means no limit.
+        options: The options of `subprocess.Popen`.
+
+    Raises:
+        OperatorError: The command failed. The message is the start of its standard error.
+    """
+    with tempfile.TemporaryFile() as errors:
+        with subprocess.Popen(  # noqa: S603
+            ["/usr/bin/timeout", "--foreground", "--signal=KILL", str(seconds), *command],
+            cwd="/",  # A version manager's wrapper would let the project choose the program.
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            **{"stdin": subprocess.DEVNULL, **options},
+        ) as process:
+            output = os.fsdecode(cast(IO[bytes], process.stdout).read(MAX_READ_BYTES))
+        if process.returncode:
+            message = " ".join(os.fsdecode(os.pread(errors.fileno(), _MAX_ERROR_BYTES, 0)).split())
+            raise OperatorError(message.rstrip(".") or "git failed, or did not finish in time")
+    return output.removesuffix("\n")
+
+
+def hook_directories(worktree: Path) -> list[Path]:
+    """Return `.git/hooks`, unless it is a link. A link usually leads to tracked files, which git must update."""
+    directories = (common_directory(directory) / "hooks" for directory in repositories_at(worktree))
+    return [path for path in directories if resolve(path) == path and path.is_dir()]
+
+
+def worktree_pointers(worktree: Path) -> Iterator[Path]:
+    """Yield the `.git` file of each linked worktree of a repository.
+
+    If a sandbox lacked that file, `git worktree prune` would delete the worktree's index and HEAD.
+    """
+    for linked in (common_directory(directory) / "worktrees" for directory in repositories_at(worktree)):
+        for name in glob.glob("*", root_dir=linked)[:_MAX_WORKTREES]:  # noqa: PTH207  # It ignores all errors.
+            if (other := worktree_of(linked / name)) and git_directory(other) == linked / name:
+                yield other / ".git"
 
 
 def git_directories(project: Path) -> list[Path]:
@@ -76,7 +140,7 @@ def worktree_of(directory: Path) -> Path | None:
 
 
 def is_repository(directory: Path) -> bool:
-    """Return whether `directory` is a repository, judging by the one file that a program cannot remove from it."""
+    """Return whether `directory` is a repository, judging by its configuration file."""
     return "core.repositoryformatversion" in dict(_settings(directory / "config"))
 
 
@@ -98,22 +162,35 @@ def settings_paths(worktree: Path) -> list[Path]:
 
 def _settings_paths(directory: Path, worktree: Path) -> list[Path]:
     common = common_directory(directory)
-    user_settings = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     hooks = [common / "hooks"]
-    files = [common / "config", Path("/etc/gitconfig"), Path.home() / ".gitconfig", user_settings / "git/config"]
+    files = [common / "config", Path("/etc/gitconfig"), Path.home() / ".gitconfig", user_directory() / "config"]
     files.append(directory / "config.worktree")
     for file in files:  # The list grows with each include.
         for name, value in _settings(file):
             if len(files) + len(hooks) >= _MAX_SETTINGS_PATHS:
                 return files + hooks
             if name in ("include.path", "includeif.path"):
-                files.append(_locate(value, file.parent))
+                files.append(locate(value, file.parent))
             elif name == "core.hookspath":
-                hooks.append(_locate(value, worktree))
+                hooks.append(locate(value, worktree))
     return files + hooks
 
 
-def _locate(value: str, base: Path) -> Path:
+def user_directory() -> Path:
+    """Return the directory with the user's default ignore file."""
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "git")
+
+
+def setting_text(name: str, value: str) -> str:
+    """Return the lines of a configuration file that set `section.key` or `section.subsection.key`."""
+    name, value = (re.sub(r'["\\]', r"\\\g<0>", text).replace("\n", r"\n") for text in (name, value))
+    section, *subsection, key = name.split(".")
+    header = f'{section} "{".".join(subsection)}"' if subsection else section
+    return f'[{header}]\n{key} = "{value}"\n'
+
+
+def locate(value: str, base: Path) -> Path:
+    """Return the path that a setting names. It may start with `~/`, or be relative to `base`."""
     return Path.home() / value[2:] if value.startswith("~/") else base / value
 
 

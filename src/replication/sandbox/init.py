@@ -7,6 +7,8 @@ The init and the supervisor exchange packets on a Unix socket. The first byte of
 does not depend on anything that the init says or does after `START`.
 """
 
+# ruff: noqa: PTH103, PTH104, PTH120, PTH208, PTH211 (importing pathlib would slow down each start)
+
 from __future__ import annotations
 
 import ctypes
@@ -18,6 +20,7 @@ import signal
 import socket
 import sys
 import termios
+import threading
 from contextlib import suppress
 from enum import IntEnum, auto
 from typing import Any, Final, NoReturn
@@ -29,7 +32,7 @@ class Message(IntEnum):
     """The kind of a packet. The second byte of a packet is a number, if its kind has one."""
 
     READY = auto()
-    """From the init, with descriptors: the proxy's listening socket, and both ends of a pseudo-terminal."""
+    """From the init, with descriptors: both ends of a pseudo-terminal, and then the sockets for `Broker.serve`."""
     START = auto()
     """To the init, with the program's standard streams. The number is 1 if the program starts in the foreground."""
     NOT_STARTED = auto()
@@ -58,10 +61,15 @@ def main(settings: dict[str, Any]) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
     os.setsid()
 
+    for link, target in settings["home_links"].items():
+        _link(link, target)
     master, terminal = os.openpty()
-    with socket.create_server(("127.0.0.1", settings["proxy_port"]), backlog=socket.SOMAXCONN) as listener:
-        socket.send_fds(control, [bytes([Message.READY])], [listener.fileno(), master, terminal])
-    os.close(master)
+    requests, supplier = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    listeners = [socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN) for port in settings["ports"]]
+    sockets = [one.detach() for one in (supplier, *listeners)]
+    socket.send_fds(control, [bytes([Message.READY])], [master, terminal, *sockets])
+    for descriptor in (master, *sockets):
+        os.close(descriptor)
     packet, streams, _, _ = socket.recv_fds(control, 2, 3)
     if not packet:
         os._exit(1)
@@ -82,11 +90,33 @@ def main(settings: dict[str, Any]) -> NoReturn:
     for descriptor in (starting, *streams):
         os.close(descriptor)
     os.read(started, 1)  # The program's process group must exist before a signal is sent to it.
+    threading.Thread(target=_supply_sockets, args=[requests], daemon=True).start()
     _serve(control, program, terminal)
 
 
+def _link(link: str, target: str) -> None:
+    """Create a link in the private home directory. Outside, the links of an earlier run could redirect the write."""
+    try:
+        if os.path.realpath(link) != target:
+            os.makedirs(os.path.dirname(link), exist_ok=True)
+            if os.path.lexists(link):
+                os.rename(link, f"{link}.{os.urandom(4).hex()}.replaced")
+            os.symlink(target, link)
+    except OSError as error:
+        if os.path.realpath(link) != target:  # A simultaneous run may have been faster.
+            sys.exit(f"{link} cannot be created: {error.strerror}. Delete the agent's home directory with --reset.")
+
+
+def _supply_sockets(requests: socket.socket) -> None:
+    """Answer each request of the broker with a new socket, which can connect only within the sandbox's network."""
+    with requests, suppress(OSError):
+        while requests.recv(1):
+            with socket.socket() as created:
+                socket.send_fds(requests, [b"."], [created.fileno()])
+
+
 def _close_other_descriptors(control: int) -> None:
-    for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208  # Importing pathlib delays the start.
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
         if descriptor not in {0, 1, 2, control}:
             with suppress(OSError):  # The listing includes its own descriptor.
                 os.close(descriptor)

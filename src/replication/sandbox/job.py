@@ -14,14 +14,14 @@ import socket
 import struct
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from replication.sandbox.init import Message, send_message
 from replication.sandbox.process_tree import BLOCKED, FORWARDED, SENT_BY_KERNEL, TERMINATING
-from replication.sandbox.streams import Copy, Streams, advance
-from replication.sandbox.terminal import RESET_MODES
+from replication.sandbox.streams import READ_BYTES, Copy, Streams, advance, flush
 
 FOREGROUND_POLL_SECONDS: Final = 0.2
 """The interval between checks of the terminal. A shell sends no signal when it brings a running job to the front."""
@@ -42,7 +42,7 @@ class Job:
     Args:
         control: The socket to the init.
         terminal_ends: The outer and inner end of the sandbox's pseudo-terminal. The constructor closes them.
-        log: The pipe on which the keeper logs.
+        logs: The pipes on which the keeper and the broker log.
         tell_keeper: A function that reports a signal to the keeper, which acts on it if the sandbox is suspended.
         cleanup: The stack that restores the terminal and the signal mask.
     """
@@ -51,7 +51,7 @@ class Job:
         self,
         control: socket.socket,
         terminal_ends: list[int],
-        log: int,
+        logs: tuple[int, int],
         tell_keeper: Callable[[int], None],
         cleanup: ExitStack,
     ) -> None:
@@ -66,8 +66,9 @@ class Job:
         os.close(master)
         os.close(pseudo)
         self._terminal = self._streams.terminal
-        self._log = Copy(log, 2, self._end_lines)
-        cleanup.callback(self._log.close)
+        self._log, self._broker_log = (cleanup.enter_context(closing(Copy(log, 2, self._on_log))) for log in logs)
+        self._postponed = b""
+        """The log lines that wait until no full-screen program has the terminal."""
         self._received: set[int] = set()
         """The signals that the supervisor has received."""
         self._is_interrupted = False
@@ -85,8 +86,9 @@ class Job:
         control = self._control.fileno()
         while True:
             self._follow_foreground()
+            self._print_postponed()
             seconds = FOREGROUND_POLL_SECONDS if self._terminal else None
-            ready = advance([*self._streams.active(), self._log], [self._signals, control], seconds)
+            ready = advance([*self._streams.active(), self._log, self._broker_log], [self._signals, control], seconds)
             if self._signals in ready:
                 self._on_signal()
             if control in ready and not self._on_packet():
@@ -104,7 +106,21 @@ class Job:
         for descriptor in self._streams.inside:
             os.close(descriptor)
 
-    def _end_lines(self, text: bytes) -> bytes:
+    def _is_screen_in_use(self) -> bool:
+        return self._terminal is not None and 2 in self._terminal.streams and self._terminal.is_full_screen()
+
+    def _print_postponed(self) -> None:
+        if self._postponed and not self._is_screen_in_use():
+            flush(self._streams.screen)
+            text, self._postponed = self._postponed, b""
+            with suppress(OSError):
+                os.write(2, self._on_log(text))
+
+    def _on_log(self, text: bytes) -> bytes:
+        """Return what to write now for some log lines. While they must wait, that is the terminal's bell."""
+        if self._is_screen_in_use():
+            self._postponed = (self._postponed + text)[-READ_BYTES:]
+            return b"\a"
         return text.replace(b"\n", b"\r\n") if self._has_keyboard and os.isatty(2) else text
 
     def _on_keys(self, keys: bytes) -> bytes:
@@ -165,8 +181,9 @@ class Job:
 
     def _stop(self, number: int, *, whole_job: bool) -> bool:
         """Stop this process until it is continued. Return False if the kernel discarded the signal instead."""
-        self._streams.flush()
+        flush(self._streams.outputs + self._streams.screen)
         self._release_terminal()
+        self._print_postponed()
         if signal.SIGCONT in signal.sigpending():  # A stop signal would discard it, and no shell would send another.
             return True
         os.kill(0 if whole_job else os.getpid(), number)
@@ -196,12 +213,18 @@ class Job:
     def _finish(self) -> bool:
         self._received.discard(signal.SIGTSTP)  # The program has ignored it.
         self._drain(self._streams.outputs + self._streams.screen)
-        if self._terminal and self._terminal.is_taken and self._exit_signal is None:
-            with suppress(OSError):
-                os.write(self._terminal.descriptor, RESET_MODES)
+        if self._terminal:
+            self._streams.screen[0].close()  # No output of the program may follow the reset.
+            is_cut_off = self._has_keyboard and self._exit_signal is None
+            # A single write would be lost if the program had filled the terminal's buffer.
+            with Path(os.devnull).open() as empty, closing(Copy(empty.fileno(), self._terminal.descriptor)) as reset:
+                reset.pending = self._terminal.reset_sequence() + (b"\r\n" if is_cut_off else b"")
+                self._drain([reset])
         if self._is_interrupted and self._exit_signal == signal.SIGINT:
             atexit.register(_die_of_interrupt, whole_job=self._has_keyboard)
         self._release_terminal()
+        self._print_postponed()
+        flush([self._broker_log])
         self._drain([self._log])
         for output in self._streams.outputs:
             if output.error and not isinstance(output.error, ConnectionError):

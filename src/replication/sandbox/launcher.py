@@ -15,23 +15,32 @@ from typing import Final
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import decode_name
-from replication._util.listener import listening
-from replication.errors import OperatorError
+from replication._util.listener import ListenError, listen_at, listening
+from replication.errors import OperatorError, UsageError
 from replication.sandbox import changes
-from replication.sandbox.broker import SIDECAR_ADDRESS, SIDECAR_PATH, Broker, Cluster
+from replication.sandbox.broker import MAX_PORTS, PROXY_PORT, SIDECAR_ADDRESS, SIDECAR_PATH, Broker, Cluster
 from replication.sandbox.bubblewrap import SandboxUnavailableError, explain_failure, invocation
+from replication.sandbox.clone import Clone
 from replication.sandbox.cluster_files import protected_paths
+from replication.sandbox.environment import HOME
 from replication.sandbox.git import git_directories
-from replication.sandbox.layout import Layout, plan
-from replication.sandbox.openings import Openings, load_openings, save_openings, state_directory
+from replication.sandbox.layout import Layout, Protected, plan
+from replication.sandbox.openings import (
+    IF_SAVED,
+    Openings,
+    ever_writable,
+    load_openings,
+    save_openings,
+    state_directory,
+    using_home,
+)
+from replication.sandbox.paths import is_inside
 from replication.sandbox.presets import Preset, preset_for
-from replication.sandbox.project import protect
+from replication.sandbox.safeguards import Safeguards
 from replication.sandbox.session import Sandbox
 from replication.sandbox.streams import reserve_standard_streams
 from replication.sandbox.supervisor import supervise_sandbox
 from replication.schema.secrets import mask_text
-
-PROXY_PORT: Final = 3128
 
 _PROXY_VARIABLES: Final = {
     "http_proxy": f"http://127.0.0.1:{PROXY_PORT}",
@@ -63,8 +72,9 @@ class Launch:
         cluster: The cluster.
         agent: The agent's fixed name.
         command: The program and its arguments.
-        openings: The openings to add to the project's saved ones.
-        reset: Whether the saved openings are forgotten first.
+        openings: The openings to add to the agent's saved ones.
+        reset: Whether the saved openings and the home directories are deleted first.
+        uses_clone: Whether the program gets a clone in place of the project.
         grace_seconds: The time for which the program may stay suspended.
         require_cgroup: Whether the lack of a cgroup is an error.
         say: A function that escapes one line, and prints it to standard error.
@@ -75,6 +85,7 @@ class Launch:
     command: Sequence[str]
     openings: Openings
     reset: bool
+    uses_clone: bool
     grace_seconds: float
     require_cgroup: bool
     say: Callable[[str], None]
@@ -89,48 +100,89 @@ class Launch:
         reserve_standard_streams()
         logging.root.handlers = [_MessageHandler()]
         project = Path.cwd()
-        state = state_directory(project)
-        preset = preset_for(self.command, SIDECAR_ADDRESS)
+        state = state_directory(project, self.agent)
+        protected = protected_paths(self.cluster.directory, self.cluster.trusted)
+        safeguards = Safeguards(project, self.uses_clone, [project, *ever_writable()])
+        safeguards.add_git()
+        preset = preset_for(self.command, SIDECAR_ADDRESS, safeguards)
+        clone = Clone(state / "clone", self.agent, safeguards, protected, self.say) if self.uses_clone else None
         socket_file = state / f"sidecar-{secrets.token_hex(4)}.sock"
         with ExitStack() as stack:
             sidecar = stack.enter_context(listening(f"unix:{socket_file}", "XDG_STATE_HOME", 0o600))
             # The broker comes first, so that it inherits no lock, and loads gRPC while the sandbox is built.
             on_policy = partial(self._before_program, preset, socket_file)
             broker = stack.enter_context(closing(Broker(partial(self._run_broker, sidecar), on_policy)))
-            layout = self._plan(project, preset, socket_file)
-            save_openings(project, layout.openings)
+            layout = self._plan(safeguards, protected, preset, clone, socket_file)
+            published = [stack.enter_context(listener) for listener in self._publish(layout.openings)]
+            stack.enter_context(using_home(layout.private[HOME], reset=self.reset))
+            save_openings(state, layout.openings)
+            if clone:
+                clone.update()
             for line in _describe_layout(layout, preset):
                 self.say(f"acp run: {line}.")
-            settings = stack.enter_context(protect(project, layout.writable, state))
-            stack.enter_context(changes.watch(layout.writable, state, self.say))
-            call = stack.enter_context(invocation(layout, read_only=settings))
+            stack.enter_context(changes.watch(layout.writable, state.parent, self.say))
+            sandbox = Sandbox(stack.enter_context(invocation(layout)), layout, published)
             if self.cluster.needs_follower:
                 broker.wait_for_follower()
-            sandbox = Sandbox(call.argv, call.descriptors, layout.environment, layout.self_test, PROXY_PORT)
-            return self._supervise(preset.command if preset else self.command, sandbox, broker)
+            code = self._supervise(preset.command if preset else self.command, sandbox, broker)
+        is_delivered = clone is None or clone.deliver()
+        return code or int(not is_delivered)
 
     def _run_broker(self, sidecar: socket.socket, control: socket.socket, lifeline: socket.socket) -> None:
         from replication.sandbox import broker_main  # imported here so that the supervisor does not load gRPC
 
         broker_main.run(self.cluster, self.agent, sidecar, control, lifeline)
 
-    def _plan(self, project: Path, preset: Preset | None, socket_file: Path) -> Layout:
+    def _plan(
+        self,
+        safeguards: Safeguards,
+        protected: Protected,
+        preset: Preset | None,
+        clone: Clone | None,
+        socket_file: Path,
+    ) -> Layout:
+        project, state = safeguards.project, socket_file.parent
+        # With one home directory, a program in the clone could leave code for a later run in the project itself.
+        private = {HOME: state / "homes/clone", project: clone.path} if clone else {HOME: state / "homes/project"}
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
         environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent}
-        openings = (Openings() if self.reset else load_openings(project)).merged(self.openings)
+        openings = (Openings() if self.reset else load_openings(state)).merged(self.openings)
         if preset is not None:
             files |= preset.files
             environment |= preset.environment
             environment |= {name: os.environ[name] for name in _passed_variables(preset) if name not in openings.env}
         return plan(
-            project,
+            safeguards,
             openings,
-            protected_paths(self.cluster.directory, self.cluster.trusted),
+            protected,
             self.command,
-            repositories=git_directories(project),
+            private=private,
+            repositories=[clone.repository] if clone else git_directories(project),
             files=files,
             environment=environment,
         )
+
+    def _publish(self, openings: Openings) -> Iterator[socket.socket]:
+        """Check the forwarded ports, and listen on the published ones."""
+        ports = [*openings.port, *openings.publish]
+        if len(ports) > MAX_PORTS:
+            raise UsageError(f"A sandbox can forward {MAX_PORTS} ports, not {len(ports)}. {IF_SAVED}")
+        for port in ports:
+            if port == PROXY_PORT or ports.count(port) > 1 or not 1024 <= port <= 65535:
+                raise UsageError(
+                    f"Port {port} cannot be forwarded. Choose a port from 1024 to 65535 other than the proxy's "
+                    f"{PROXY_PORT}, and give it to only one of --port and --publish."
+                )
+        for port in openings.publish:
+            try:
+                yield listen_at(f"127.0.0.1:{port}", "--publish")
+            except ListenError:
+                if port in self.openings.publish:
+                    raise
+                # A saved port must not prevent a second session.
+                self.say(f"acp run: port {port} is in use on this host, so this run does not publish it.")
+            else:
+                self.say(f"acp run: a server on port {port} of the sandbox is at http://localhost:{port}")
 
     def _supervise(self, command: Sequence[str], sandbox: Sandbox, broker: Broker) -> int:
         gate = self.cluster.gate
@@ -159,9 +211,8 @@ class _MessageHandler(logging.Handler):
     """Writes each record as one short line between the program's output."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        ending = "\r\n" if os.isatty(2) else "\n"  # A terminal is in raw mode.
         with suppress(OSError):
-            os.write(2, f"acp run: {printable(mask_text(self.format(record)))}{ending}".encode())
+            os.write(2, f"acp run: {printable(mask_text(self.format(record)))}\n".encode())
 
 
 def _passed_variables(preset: Preset) -> list[str]:
@@ -177,9 +228,17 @@ def _describe_policy(kind: str, file: str) -> str:
 
 
 def _describe_layout(layout: Layout, preset: Preset | None) -> Iterator[str]:
-    yield f"the program can change {', '.join(map(str, layout.writable))}"
+    if layout.writable:
+        advice = ". --clone prevents that" if layout.project in layout.writable else ""
+        directories = ", ".join(map(str, layout.writable))
+        yield f"the program can change {directories}, and can leave code there that runs outside the sandbox{advice}"
+    top = next((path for path in (layout.project, *layout.project.parents) if os.access(path / ".git", os.F_OK)), None)
+    if top and not is_inside(top, [layout.project, *layout.writable, *layout.readable]):
+        yield f"git will not find its repository from this subdirectory. To use git, start acp run in {top}"
+    if any(value for name, value in os.environ.items() if name.lower() in ("http_proxy", "https_proxy", "all_proxy")):
+        yield "the sandbox does not use the proxy in your environment, so it reaches only hosts that need no proxy"
     if layout.openings != Openings():
-        yield f"saved for this project until --reset: {layout.openings}"
+        yield f"saved for this agent and project until --reset: {layout.openings}"
     if preset is not None:
         passed = ", ".join(_passed_variables(preset))
         yield f"the preset for {preset.name} adds its hook{f' and passes {passed}' if passed else ''}"

@@ -9,16 +9,18 @@ import os
 import shutil
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from replication.errors import UsageError
 from replication.sandbox.environment import HOME, identity_files, variables
+from replication.sandbox.git import hook_directories, worktree_pointers
 from replication.sandbox.hard_links import find_shared_file
-from replication.sandbox.openings import Openings, create_state, ever_writable, state_directory
+from replication.sandbox.openings import IF_SAVED, Openings, ever_writable
 from replication.sandbox.paths import Route, is_inside, search_path, shown
 from replication.sandbox.refusals import PACKAGES, Protected, Refusals
+from replication.sandbox.safeguards import Safeguards
 from replication.sandbox.self_test import Expectations, expect
 from replication.sandbox.toolchains import find_toolchains
 
@@ -46,10 +48,11 @@ class Layout:
     Attributes:
         project: The working directory.
         openings: The accepted openings, in the form to save.
-        writable: The directories that the program can change, the project first.
+        writable: The user's directories that the program can change.
         readable: The files and directories that the program can only read.
         links: The text of each symbolic link on the way to those.
-        home: The host's path of the private home directory.
+        private: The host's paths of the private home directory and of a clone, by their paths inside.
+        home_links: The target of each link to a safeguard that the private home directory needs.
         files: Further read-only files by their path inside: the contents, or the host's path.
         environment: The program's variables.
         self_test: The input of `self_test.failures`.
@@ -61,7 +64,8 @@ class Layout:
     writable: tuple[Path, ...]
     readable: tuple[Path, ...]
     links: Mapping[Path, Path]
-    home: Path
+    private: Mapping[Path, Path]
+    home_links: Mapping[Path, Path]
     files: Mapping[Path, bytes | Path]
     environment: Mapping[str, str]
     self_test: Expectations
@@ -69,11 +73,12 @@ class Layout:
 
 
 def plan(
-    project: Path,
+    safeguards: Safeguards,
     openings: Openings,
     protected: Protected,
     command: Sequence[str],
     *,
+    private: Mapping[Path, Path],
     repositories: Collection[Path] = (),
     files: Mapping[Path, bytes | Path] | None = None,
     environment: Mapping[str, str] | None = None,
@@ -81,32 +86,34 @@ def plan(
     """Plan the sandbox of a command.
 
     Args:
-        project: The working directory.
+        safeguards: The project, and what the user's safeguards need there.
         openings: The saved openings, and those of the command line with their links unresolved.
         protected: The cluster's paths.
         command: The program and its arguments.
-        repositories: The project's git directories, which are writable too.
+        private: The agent's own directories by their paths inside. A clone has the path of the project.
+        repositories: The project's git directories, which are writable if the project is.
         files: The launcher's own files by their path inside. The refusals do not apply to them.
         environment: The launcher's own variables.
 
     Raises:
         UsageError: A directory or variable is refused.
-        OperatorError: The state directory is unusable.
+        OperatorError: The state directory is unreadable.
     """
     untrusted = ever_writable()
-    project = _resolve(_as_entered(project), untrusted)
-    openings = Openings(
-        tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.read)),
-        tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.write)),
-        openings.env,
+    project = _resolve(_as_entered(safeguards.project), untrusted)
+    openings = replace(
+        openings,
+        read=tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.read)),
+        write=tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.write)),
     )
-    writable = tuple(dict.fromkeys([project, *openings.write, *(_resolve(path, untrusted) for path in repositories)]))
-    untrusted += writable
-    files = {**identity_files(project, untrusted), **(files or {})}
+    own = [project, *(_resolve(path, untrusted) for path in repositories)]
+    replaced = own if safeguards.is_clone else []
+    writable = openings.write if replaced else tuple(dict.fromkeys([*own, *openings.write]))
+    untrusted += [*own, *writable]
+    files = {**identity_files(), **safeguards.files, **(files or {})}
     refusals = Refusals(protected, [HOME, *TEMPORARY, *files])
-    _require_allowed(project, openings, writable, refusals)
+    _require_allowed(project, openings, writable, replaced, refusals)
 
-    private_home = create_state(state_directory(project).name, "home")
     home = refusals.homes[0].target if refusals.homes else HOME
     notes = [f"--env {name} has no effect, because it is not set" for name in openings.env if name not in os.environ]
     routes = list(_system(refusals, untrusted))
@@ -115,17 +122,28 @@ def plan(
             notes.append(f"the sandbox does not get {shown(route.target)} from PATH: {reason}")
         else:
             routes.append(route)
-    readable = (*openings.read, *_outermost((route.target for route in routes), [*writable, *openings.read]))
-    links = {link: text for route in routes for link, text in route.links.items()}
+    pointers = (pointer for path in writable for pointer in worktree_pointers(path))
+    for route in map(Route.to, (*safeguards.selected, *pointers)):
+        if not route.is_steered_from(untrusted) and not refusals.of_reading(route.target):
+            routes.append(route)
+    given = [project, *writable, *openings.read]
+    readable = (*openings.read, *_outermost((route.target for route in routes), given))
+    visible = [*given, *readable]
+    found = {path: route for path in safeguards.needed if is_inside((route := Route.to(path)).target, visible)}
+    links = {link: text for route in (*routes, *found.values()) for link, text in route.links.items()}
+    hooks = (hooks for path in writable for hooks in hook_directories(path) if is_inside(hooks.parent, writable))
+    environment = variables(openings.env, environment or {}, home)
+    notes += safeguards.describe_missing([*visible, *own], environment)
     return Layout(
         project=project,
         openings=openings,
         writable=writable,
-        readable=readable,
-        links={link: text for link, text in links.items() if not is_inside(link, readable + writable)},
-        home=private_home,
+        readable=(*readable, *hooks),
+        links={link: text for link, text in links.items() if not is_inside(link, [*visible, *untrusted])},
+        private=private,
+        home_links={alias: found[path].target for path in sorted(found) for alias in safeguards.aliases_of(path)},
         files=files,
-        environment=variables(openings.env, environment or {}, home),
+        environment=environment,
         self_test=expect(
             hidden=[str(route.target) for route in refusals.secret + refusals.homes],
             read_only=[str(route.target) for route in refusals.loaded + refusals.code],
@@ -144,26 +162,30 @@ def _resolve(path: Path, untrusted: Collection[Path]) -> Path:
     route = Route.to(path)
     if not os.access(path, os.F_OK) or not route.target.is_dir():
         raise UsageError(
-            f"{shown(path)} is not a directory. Correct the path, or add --reset if it was saved. "
-            "To give the program one file, copy it into a directory."
+            f"{shown(path)} is not a directory. Correct the path. "
+            f"To give the program one file, copy it into a directory. {IF_SAVED}"
         )
     if route.is_steered_from(untrusted):
         raise UsageError(
             f"{shown(path)} leads to {shown(route.target)} through a link that a sandboxed program could have made. "
-            "If you mean that directory, use its real path. Add --reset if the link's path was saved."
+            f"If you mean that directory, use its real path. {IF_SAVED}"
         )
     return route.target
 
 
-def _require_allowed(project: Path, openings: Openings, writable: Sequence[Path], refusals: Refusals) -> None:
+def _require_allowed(
+    project: Path, openings: Openings, writable: Sequence[Path], replaced: Sequence[Path], refusals: Refusals
+) -> None:
     for path in (*writable, *openings.read):
         reason = refusals.of_writing(path) if path in writable else refusals.of_reading(path)
-        if path in openings.read and path in writable:
+        if is_inside(path, replaced) or (path in writable and any(is_inside(one, [path]) for one in replaced)):
+            reason = "--clone keeps the program out of the project and its repository. Omit the option"
+        elif path in openings.read and path in writable:
             reason = "it cannot be both read-only and writable. Omit --read"
         elif path in openings.write and is_inside(path, [project]):
             reason = "--write has no effect inside the project. Omit the option"
         if reason:
-            hint = " Add --reset if the option was saved." if path in openings.read + openings.write else ""
+            hint = f" {IF_SAVED}" if path in openings.read + openings.write else ""
             raise UsageError(f"The sandbox cannot get {shown(path)}: {reason}.{hint}")
     if shared := find_shared_file(writable, [route.target for route in refusals.loaded + refusals.code]):
         raise UsageError(

@@ -48,6 +48,10 @@ class Route:
         """The resolved path."""
         return self.steps[-1]
 
+    def enters(self, directories: Collection[Path]) -> bool:
+        """Return whether a program that could write to `directories` may have chosen the target or its contents."""
+        return any(is_inside(step, directories) for step in self.steps)
+
     def is_steered_from(self, directories: Collection[Path]) -> bool:
         """Return whether a program that could write to `directories` may have chosen the target."""
         return any(is_inside(link.parent, directories) for link in self.links)
@@ -64,6 +68,11 @@ def search_path() -> list[Path]:
     return [entry for entry in map(Path, dict.fromkeys(os.get_exec_path())) if entry.is_absolute()]
 
 
+def trusted_search_path(untrusted: Collection[Path]) -> list[Path]:
+    """Return the entries of PATH that do not pass through one of the `untrusted` directories, and /usr/bin."""
+    return [*(entry for entry in search_path() if not Route.to(entry).enters(untrusted)), Path("/usr/bin")]
+
+
 def is_program(path: Path) -> bool:
     """Return whether a path is an executable file."""
     return os.access(path, os.X_OK) and path.is_file()
@@ -71,12 +80,8 @@ def is_program(path: Path) -> bool:
 
 def find_trusted_program(name: str, untrusted: Collection[Path]) -> Path | None:
     """Find a program on PATH, or else in /usr/bin, without passing through one of the `untrusted` directories."""
-    for directory in [*search_path(), Path("/usr/bin")]:
-        if is_program(directory / name):
-            route = Route.to(directory / name)
-            if not any(is_inside(step.parent, untrusted) for step in route.steps):
-                return route.target
-    return None
+    routes = (Route.to(directory / name) for directory in [*search_path(), Path("/usr/bin")])
+    return next((route.target for route in routes if is_program(route.target) and not route.enters(untrusted)), None)
 
 
 def shown(path: Path) -> str:

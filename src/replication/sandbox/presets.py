@@ -1,7 +1,7 @@
 """What `acp run` adds to the sandbox for a program that it knows. There is one preset, for Claude Code.
 
-A preset opens no directory and no host, and the sandbox does not depend on it: a program that evades its hook is
-still contained.
+A preset opens no host, and no file but the user's own hooks and instructions. The sandbox does not depend on it: a
+program that evades its hook is still contained.
 """
 
 from __future__ import annotations
@@ -14,14 +14,35 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.files import read_file
+from replication.sandbox.claude_settings import with_safeguards
+from replication.sandbox.clone import USER_BRANCH
+from replication.sandbox.safeguards import Safeguards
 from replication.sidecar import hook_client
 from replication.sidecar.hook_config import MAX_SETTINGS_BYTES, configuration, hook_command
 
 CLAUDE_MANAGED_DIR: Final = Path("/etc/claude-code")
 
-_HOOK_SCRIPT: Final = Path("/run/acp/hook.py")
+_HOOK_SCRIPT: Final = Path(hook_client.SANDBOX_SCRIPT)
 _HOOK_SETTINGS: Final = "managed-settings.d/zz-acp.json"
 """Claude Code merges these files in alphabetical order, and the last value wins."""
+
+_ALL_SETTINGS: Final = "managed-settings.d/zy-acp.json"
+"""The hook together with the user's safeguards. Claude Code runs identical hooks only once."""
+
+_INSTRUCTIONS: Final = """
+# Sandbox
+
+You run in a sandbox of Agent Consensus, which the user started with `acp run`. You can change only the project, /tmp,
+a private home directory and the directories that the user added. The user's other files and credentials are not here.
+Connections go through the proxy in `https_proxy`, and one to a new host waits until a human approves it. The sandbox
+has its own localhost. If you lack access, do not work around it. Ask the user to restart `acp run` with `--read DIR`,
+`--write DIR`, `--env NAME`, `--port N` (a service on the user's machine) or `--publish N` (your own server).
+"""
+
+_CLONE_INSTRUCTIONS: Final = f"""
+The project is a separate clone. The user receives only the commits of the branch that is checked out when you exit, so
+commit your work there. The user's latest commit is the remote branch `{USER_BRANCH}`.
+"""
 
 _CLAUDE_VARIABLES: Final = (
     "ANTHROPIC_API_KEY",
@@ -37,7 +58,6 @@ _CLAUDE_ENVIRONMENT: Final = {
 }
 
 _CLAUDE_SETTINGS: Final = {
-    "allowManagedHooksOnly": True,  # Another hook could rewrite a call after the voters have judged it.
     # The agent can write its user settings, and Claude Code would run this prefix in place of the hook.
     "env": {"CLAUDE_CODE_SHELL_PREFIX": ""},
 }
@@ -62,29 +82,37 @@ class Preset:
     variables: tuple[str, ...]
 
 
-def preset_for(command: Sequence[str], sidecar: str) -> Preset | None:
+def preset_for(command: Sequence[str], sidecar: str, safeguards: Safeguards) -> Preset | None:
     """Return the preset that the name of a command's program selects, if any.
 
     Args:
         command: The program and its arguments.
         sidecar: The address of the sidecar in the sandbox.
+        safeguards: The collection that receives the files of the user's hooks and instructions.
 
     Raises:
         OperatorError: This host has managed settings that cannot be read.
     """
-    if Path(command[0]).name != "claude":
+    program = Path(command[0]).name
+    if program in ("codex", "gemini") and (Path.home() / f".{program}").exists():
+        safeguards.notes.append(f"your rules, hooks and instructions in ~/.{program} do not apply in the sandbox")
+    if program != "claude":
         return None
     # The sandbox always contains this interpreter, but not the virtual environment that links to it.
     interpreter = Path(sys.executable).resolve()
     hook = hook_command("claude-code", sidecar, None, interpreter=str(interpreter), script=str(_HOOK_SCRIPT))
     settings = configuration("claude-code", hook) | _CLAUDE_SETTINGS
+    managed = _managed_files()
+    instructions = _INSTRUCTIONS + (_CLONE_INSTRUCTIONS if safeguards.is_clone else "")
     files = {
-        **_managed_files(),
+        **managed,
+        CLAUDE_MANAGED_DIR / "CLAUDE.md": managed.get(CLAUDE_MANAGED_DIR / "CLAUDE.md", b"") + instructions.encode(),
+        CLAUDE_MANAGED_DIR / _ALL_SETTINGS: json.dumps(with_safeguards(settings, safeguards)).encode(),
         CLAUDE_MANAGED_DIR / _HOOK_SETTINGS: json.dumps(settings).encode(),
         _HOOK_SCRIPT: Path(hook_client.__file__).read_bytes(),
     }
     # Claude Code ignores the managed files if an organization supplies settings from a server.
-    option = f"--settings={CLAUDE_MANAGED_DIR / _HOOK_SETTINGS}"
+    option = f"--settings={CLAUDE_MANAGED_DIR / _ALL_SETTINGS}"
     return Preset("Claude Code", (command[0], option, *command[1:]), files, _CLAUDE_ENVIRONMENT, _CLAUDE_VARIABLES)
 
 

@@ -5,6 +5,9 @@ The proxy serves CONNECT tunnels and plain HTTP requests, and decrypts nothing. 
 1. It gets a permit for the host and port. An earlier look-up would leak the name to an attacker's DNS server.
 2. It resolves the name once. An address that is not public needs its own entry in the policy file's `hosts`.
 3. It connects to exactly the address that it checked, so a second DNS answer cannot redirect the connection.
+
+The proxy also forwards ports. A connection to a port of `--port` counts as a tunnel to that port of 127.0.0.1, so it
+takes the same steps. A connection to a port of `--publish` comes from the host, and needs no permit.
 """
 
 from __future__ import annotations
@@ -15,11 +18,13 @@ import re
 import select
 import socket
 import struct
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, Protocol
+from ipaddress import IPv4Address
+from typing import Any, Final, NamedTuple, Protocol
 
 import h11
 
@@ -27,7 +32,16 @@ from replication._util.listener import RETRY_SECONDS
 from replication._util.tasks import cancel_all
 from replication.errors import AgentBlockedError, PermitDeniedError, ReplicationError
 from replication.sandbox.addresses import Address, family_of, is_public, parse_address
-from replication.sandbox.relay import CLOSE, FRAMING, Peer, discard_input, exchange, forwarded_headers, tunnel
+from replication.sandbox.relay import (
+    CLOSE,
+    FRAMING,
+    Peer,
+    copy_both_ways,
+    discard_input,
+    exchange,
+    forwarded_headers,
+    tunnel,
+)
 from replication.schema.connections import Destination
 
 MAX_CONNECTIONS: Final = 256
@@ -51,6 +65,26 @@ HANGUP_SECONDS: Final = 1.0
 MAX_REASON_LENGTH: Final = 1000
 
 _URL: Final = re.compile(r"http://(?P<authority>[^/?#]*)/?(?P<path>[^#]*)", re.IGNORECASE)
+
+_LOOPBACK: Final = IPv4Address("127.0.0.1")
+
+_Handler = Callable[[Peer, asyncio.Timeout], Awaitable[None]]
+
+
+class Listeners(NamedTuple):
+    """The sockets through which connections leave and enter a sandbox.
+
+    Attributes:
+        proxy: The HTTP proxy's listening socket in the sandbox.
+        ports: The listening sockets in the sandbox that lead to the same ports of the host.
+        published: The listening sockets on the host that lead to the same ports of the sandbox.
+        supplier: The socket on which the init answers each packet with a new socket of the sandbox's network.
+    """
+
+    proxy: socket.socket
+    ports: Sequence[socket.socket]
+    published: Sequence[socket.socket]
+    supplier: socket.socket
 
 
 class Require(Protocol):
@@ -78,16 +112,15 @@ class EgressProxy:
         # A look-up cannot be interrupted, so slow ones must not occupy the event loop's shared threads.
         self._resolver = ThreadPoolExecutor(RESOLVER_THREADS, "resolver")
 
-    async def serve(self, listener: socket.socket) -> None:
-        """Serve a listening TCP socket until the task is cancelled, and then close all connections."""
-        listener.setblocking(False)
+    async def serve(self, listeners: Listeners) -> None:
+        """Serve the listening sockets until the task is cancelled, and then close them and all connections."""
+        handlers: dict[socket.socket, _Handler] = {
+            listeners.proxy: self._serve_request,
+            **dict.fromkeys(listeners.ports, self._forward_to_host),
+            **dict.fromkeys(listeners.published, partial(self._forward_to_sandbox, listeners.supplier)),
+        }
         try:
-            while True:
-                await self._slots.acquire()
-                connection = await _accept(listener)
-                task = asyncio.create_task(self._serve_connection(connection))
-                self._tasks.add(task)
-                task.add_done_callback(partial(self._release, connection))
+            await asyncio.gather(*(self._listen(listener, handler) for listener, handler in handlers.items()))
         finally:
             await cancel_all(self._tasks)
             self._resolver.shutdown(wait=False)
@@ -101,19 +134,29 @@ class EgressProxy:
         for task in self._tasks:
             task.cancel()
 
+    async def _listen(self, listener: socket.socket, handler: _Handler) -> None:
+        with listener:
+            listener.setblocking(False)
+            while True:
+                await self._slots.acquire()
+                connection = await _accept(listener)
+                task = asyncio.create_task(self._serve_connection(connection, handler))
+                self._tasks.add(task)
+                task.add_done_callback(partial(self._release, connection))
+
     def _release(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         connection.close()
         self._tasks.remove(task)
         self._slots.release()
 
-    async def _serve_connection(self, connection: socket.socket) -> None:
+    async def _serve_connection(self, connection: socket.socket, handler: _Handler) -> None:
         try:
             _prepare(connection)
             # The idle timeout starts with the first write, so it does not cut a review short.
             async with asyncio.timeout(None) as idle:
                 program = Peer(connection, h11.SERVER, idle)
                 try:
-                    await self._serve_request(program, idle)
+                    await handler(program, idle)
                 except _RefusalError as refusal:
                     await _send_refusal(program, refusal)
             _reset_on_close(connection, False)
@@ -135,6 +178,18 @@ class EgressProxy:
             host = Peer(connection, h11.CLIENT, idle)
             await (tunnel(program, host) if request is None else exchange(program, host, request))
             _reset_on_close(connection, False)
+
+    async def _forward_to_host(self, program: Peer, idle: asyncio.Timeout) -> None:
+        try:
+            connection = await self._open(Destination(str(_LOOPBACK), program.socket.getsockname()[1]))
+        except _RefusalError as refusal:  # The client may not speak HTTP.
+            raise ConnectionRefusedError from refusal
+        await _forward(program, connection, idle)
+
+    async def _forward_to_sandbox(self, supplier: socket.socket, client: Peer, idle: asyncio.Timeout) -> None:
+        # A suspended init does not answer, so the client waits until the sandbox resumes.
+        inside = await asyncio.get_running_loop().run_in_executor(self._resolver, _request_socket, supplier)
+        await _forward(client, await _connect(_LOOPBACK, client.socket.getsockname()[1], inside), idle)
 
     async def _open(self, destination: Destination) -> socket.socket:
         """Return a connection to the first address of a destination that is permitted and reachable."""
@@ -186,6 +241,19 @@ class EgressProxy:
         ipv6 = [address for address in addresses if address.version == 6]
         # Try IPv4 first: it fails at once on a host without IPv4, whereas a broken IPv6 route often times out.
         return [*ipv4[:MAX_ADDRESSES], *ipv6[:MAX_ADDRESSES]]
+
+
+def _request_socket(supplier: socket.socket) -> socket.socket:
+    supplier.send(b".")
+    if not (descriptors := socket.recv_fds(supplier, 1, 1)[1]):
+        raise ConnectionAbortedError("The sandbox has ended.")
+    return socket.socket(fileno=descriptors[0])
+
+
+async def _forward(client: Peer, connection: socket.socket, idle: asyncio.Timeout) -> None:
+    with connection:
+        await copy_both_ways(client, Peer(connection, h11.CLIENT, idle))
+        _reset_on_close(connection, False)
 
 
 async def _read_request(program: Peer) -> tuple[Destination, h11.Request | None]:
@@ -252,9 +320,9 @@ async def _accept(listener: socket.socket) -> socket.socket:
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _connect(address: Address, port: int) -> socket.socket:
+async def _connect(address: Address, port: int, unconnected: socket.socket | None = None) -> socket.socket:
     with ExitStack() as on_failure:
-        connection = on_failure.enter_context(socket.socket(family_of(address)))
+        connection = on_failure.enter_context(unconnected or socket.socket(family_of(address)))
         _prepare(connection)
         async with asyncio.timeout(CONNECT_SECONDS):
             await asyncio.get_running_loop().sock_connect(connection, (str(address), port))

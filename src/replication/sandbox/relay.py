@@ -70,9 +70,14 @@ async def tunnel(program: Peer, host: Peer) -> None:
     """Accept a CONNECT request, and copy data until both directions have ended."""
     await program.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
     await host.write(program.http.trailing_data[0])
+    await copy_both_ways(program, host)
+
+
+async def copy_both_ways(client: Peer, server: Peer) -> None:
+    """Copy data until both directions have ended."""
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(_copy(program, host))
-        await _copy(host, program)
+        tasks.create_task(_copy(client, server))
+        await _copy(server, client)
 
 
 async def _copy(source: Peer, target: Peer) -> None:

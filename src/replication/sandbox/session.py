@@ -19,17 +19,18 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import NoReturn
 
 from replication._util.linux import memory_file
 from replication.sandbox import init, self_test
-from replication.sandbox.broker import Broker
-from replication.sandbox.bubblewrap import SandboxUnavailableError
+from replication.sandbox.broker import MAX_SOCKETS, PROXY_PORT, Broker
+from replication.sandbox.bubblewrap import Invocation, SandboxUnavailableError
 from replication.sandbox.cgroup import Cgroup
 from replication.sandbox.job import Job
+from replication.sandbox.layout import Layout
 from replication.sandbox.process_tree import FORWARDED, ProcessTree, descendants, kill_orphans
 from replication.sandbox.streams import advance
 
@@ -40,16 +41,12 @@ logger = logging.getLogger(__name__)
 class Sandbox:
     """How to build a sandbox."""
 
-    bubblewrap: Sequence[str]
-    """The path and options of bubblewrap, without a command."""
-    descriptors: Sequence[int]
-    """The descriptors that those options name."""
-    environment: Mapping[str, str]
-    """The program's environment. Neither bubblewrap nor the init gets it, so `LD_PRELOAD` cannot affect them."""
-    self_test: object
-    """The argument of `self_test.failures`, as a JSON value."""
-    proxy_port: int
-    """The egress proxy's port on the sandbox's loopback interface."""
+    bubblewrap: Invocation
+    """The command that builds the layout."""
+    layout: Layout
+    """The contents. Only the program gets the environment, so `LD_PRELOAD` cannot affect bubblewrap or the init."""
+    published: Sequence[socket.socket]
+    """The host's listening sockets for `--publish`, which are closed once the broker has them."""
 
 
 class SandboxTree(ProcessTree):
@@ -75,7 +72,8 @@ class SandboxTree(ProcessTree):
         log, keeper_log = os.pipe()
         unrelated = descendants()
         if self._fork_keeper():
-            control.close()
+            for unneeded in (control, *sandbox.published):
+                unneeded.close()
             os.close(log)
             os.dup2(keeper_log, 2)
             self._keep(sandbox, command, init_control, keep)
@@ -84,12 +82,11 @@ class SandboxTree(ProcessTree):
         with control, os.fdopen(log, errors="replace") as log_file, ExitStack() as cleanup:
             cleanup.callback(self._collect, unrelated)
             signal.pthread_sigmask(signal.SIG_SETMASK, self._original_mask)  # Ctrl-C interrupts the start.
-            _, descriptors, _, _ = socket.recv_fds(control, 1, 3)
+            _, descriptors, _, _ = socket.recv_fds(control, 1, MAX_SOCKETS)
             if not descriptors:
                 raise SandboxUnavailableError(f"cannot start the sandbox: {log_file.read().strip()}")
-            with socket.socket(fileno=descriptors[0]) as listener:
-                self._broker.serve(listener)
-            is_written = Job(control, descriptors[1:], log, self._tell_keeper, cleanup).run()
+            self._broker.serve(descriptors[2:], [listener.detach() for listener in sandbox.published])
+            is_written = Job(control, descriptors[:2], (log, self._broker.log), self._tell_keeper, cleanup).run()
         return self.exit_code or int(not is_written)
 
     def _keep(
@@ -114,14 +111,15 @@ class SandboxTree(ProcessTree):
         settings = {
             "control": control,
             "command": list(command),
-            "environment": dict(sandbox.environment),
-            "proxy_port": sandbox.proxy_port,
-            "self_test": sandbox.self_test,
+            "environment": dict(sandbox.layout.environment),
+            "ports": [PROXY_PORT, *sandbox.layout.openings.port],
+            "home_links": {str(link): str(target) for link, target in sandbox.layout.home_links.items()},
+            "self_test": sandbox.layout.self_test,
             "self_test_source": inspect.getsource(self_test),
         }
         python = [os.path.realpath(sys.executable), "-I", "-S", f"/proc/self/fd/{script}"]
         self._spawn(
-            [*sandbox.bubblewrap, "--as-pid-1", "--die-with-parent", "--", *python],
+            [*sandbox.bubblewrap.argv, "--as-pid-1", "--die-with-parent", "--", *python],
             user=None,
             # A service manager signals every process of a unit. If bubblewrap died, the program could not shut down.
             blocked=FORWARDED,
@@ -129,7 +127,7 @@ class SandboxTree(ProcessTree):
             cwd="/",
             stdin=memory_file(json.dumps(settings).encode()),
             stdout=2,
-            pass_fds=(*sandbox.descriptors, script, control),
+            pass_fds=(*sandbox.bubblewrap.descriptors, script, control),
         )
 
     def _collect(self, unrelated: Sequence[int]) -> None:

@@ -98,6 +98,13 @@ def advance(copies: Iterable[Copy], others: Iterable[int], seconds: float | None
     return ready
 
 
+def flush(copies: list[Copy]) -> None:
+    """Copy what is ready now."""
+    for _ in range(MAX_FLUSH_STEPS):
+        if not advance(copies, (), 0):
+            return
+
+
 class Streams:
     """The replacements for this process's standard streams.
 
@@ -157,9 +164,3 @@ class Streams:
                 copy.close()
         keyboard = self._keyboard if self.terminal and self.terminal.is_taken else []
         return self._inputs + keyboard + self.outputs + self.screen
-
-    def flush(self) -> None:
-        """Copy the output that is ready now."""
-        for _ in range(MAX_FLUSH_STEPS):
-            if not advance(self.outputs + self.screen, (), 0):
-                return

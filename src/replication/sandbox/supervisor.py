@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 from agent_consensus.results import AgentStatus
@@ -149,7 +148,7 @@ def supervise_sandbox(
         return _keep(tree, _GateReader(gate, result, checked_at), BackgroundLog(), grace_seconds)
 
     try:
-        return tree.run(replace(sandbox, environment={**sandbox.environment, "ACP_AGENT": agent}), command, keep)
+        return tree.run(sandbox, command, keep)
     except SandboxUnavailableError as error:
         if tree.exit_code not in {DECIDED, UNKNOWN}:
             raise

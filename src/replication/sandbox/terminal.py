@@ -15,14 +15,20 @@ import tty
 from contextlib import suppress
 from typing import Any, Final
 
-RESET_MODES: Final = (
-    b"\x18"  # Cancel an unfinished escape sequence.
-    b"\x1b[?1047l"  # Leave the alternate screen.
+RESET_TEXT: Final = (
+    b"\x18\x1b\\"  # End an unfinished escape sequence or control string.
+    b"\x1b[0m\x1b(B\x0f"  # Show plain text in the ordinary character set.
+)
+"""What keeps the next lines readable. It does not disturb another program that has the terminal, such as a pager."""
+
+RESET_MODES: Final = RESET_TEXT + (
+    b"\x1b[?1047;2026l"  # Leave the alternate screen, and show output at once.
+    b"\x1b7\x1b[r\x1b[?69l\x1b8"  # Scroll the whole screen, without moving the cursor.
     b"\x1b[?1000;1002;1003;1004;1006;2004l"  # Stop reporting the mouse, the focus and pasted text.
     b"\x1b[<u\x1b[>4m"  # Report keys in the ordinary way.
-    b"\x1b[0m\x1b[?25h\r\n"  # Show plain text and the cursor, on a new line.
+    b"\x1b[?7;25h"  # Wrap long lines, and show the cursor.
 )
-"""What a full-screen program would have written at its exit if it had not been killed."""
+"""What a well-behaved full-screen program writes at its exit."""
 
 _WINDOW_SIZE_BYTES: Final = 8
 
@@ -64,6 +70,16 @@ class Terminal:
     def is_foreground(self) -> bool:
         """Return whether job control lets this process use the terminal."""
         return _foreground_group(self.descriptor) in {None, os.getpgrp()}
+
+    def is_full_screen(self) -> bool:
+        """Return whether the program reads single keys. It then draws its own input, which a message would corrupt."""
+        with suppress(termios.error):
+            return self.is_taken and not termios.tcgetattr(self._master)[tty.LFLAG] & termios.ICANON
+        return False
+
+    def reset_sequence(self) -> bytes:
+        """Return the output that undoes the program's escape sequences."""
+        return RESET_MODES if self.is_taken or (self.is_foreground() and not self._is_piped) else RESET_TEXT
 
     def has_interrupt(self, keys: bytes) -> bool:
         """Return whether the keys include the user's interrupt key, which is usually Ctrl-C."""

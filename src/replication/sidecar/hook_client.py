@@ -18,6 +18,9 @@ import sys
 PERMITTED_EXIT_CODE = 42
 """The only exit code that lets the tool run. It is not 0, which an empty or truncated program would also return."""
 
+SANDBOX_SCRIPT = "/run/acp/hook.py"
+"""The path at which `acp run` gives Claude Code a copy of this program. Outside a sandbox, no such file exists."""
+
 PERMITTED_BODY = b'{"permitted":true}'
 DEADLINE_SECONDS = 20
 PATH_ARGUMENTS = ("file_path", "notebook_path", "dir_path", "path")
@@ -202,6 +205,9 @@ def main() -> int:
     _signal.signal(_signal.SIGALRM, _time_out)
     _signal.alarm(DEADLINE_SECONDS)
     arguments = sys.argv[1:]
+    # A hook in the project's settings cannot reach its sidecar from a sandbox, where that copy judges the call.
+    if arguments[:1] == ["claude-code"] and sys.argv[0] != SANDBOX_SCRIPT and os.access(SANDBOX_SCRIPT, os.F_OK):
+        return PERMITTED_EXIT_CODE
     try:
         refusal = _refusal(*arguments)
     except _UnresolvedError as error:

@@ -16,6 +16,7 @@ from replication.cli.common.main import ExitCode, main
         ("--no-sandbox --write . -- true", "Omit --write"),
         ("--no-sandbox --env KEY -- true", "Omit --env"),
         ("--no-sandbox --reset -- true", "Omit --reset"),
+        ("--no-sandbox --clone --port 5432 --publish 3000 -- true", "Omit --port, --publish, --clone"),
         ("--user agent -- true", "Omit --user"),
         ("--user agent chromium --no-sandbox", "Omit --user"),  # The last option is the program's.
         ("-- /", "--agent NAME"),

@@ -11,6 +11,7 @@ import pytest
 
 from replication.sandbox.broker import RESUME, SUSPEND
 from replication.sandbox.broker_main import _Services
+from replication.sandbox.proxy import Listeners
 from replication.testing._node import InProcessNode
 from replication.testing._sidecar import _Enforcer
 from replication.testing._thread import LoopThread
@@ -26,7 +27,8 @@ def test_broker_closes_connections_while_suspended_and_when_the_launcher_dies(tm
         await node.start()
         enforcer = _Enforcer(node)
         stack.push_async_callback(enforcer.close)
-        serving = asyncio.create_task(_Services(enforcer, "coder").serve(sidecar, proxy, control))
+        listeners = Listeners(proxy, (), (), stack.enter_context(socket.socket()))
+        serving = asyncio.create_task(_Services(enforcer, "coder").serve(sidecar, listeners, control))
 
         async def connect(status: bytes) -> asyncio.StreamReader:
             reader, writer = await asyncio.open_connection(*proxy.getsockname())

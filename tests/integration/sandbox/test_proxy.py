@@ -102,7 +102,8 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         monkeypatch.setattr(socket, "getaddrinfo", world.getaddrinfo)
         crashes: list[object] = []
         world.loop.set_exception_handler(lambda _, context: crashes.append(context))
-        serving = world.loop.create_task(world.proxy.serve(world.listener))
+        listeners = proxy.Listeners(world.listener, (), (), stack.enter_context(socket.socket()))
+        serving = world.loop.create_task(world.proxy.serve(listeners))
         thread = threading.Thread(target=world.loop.run_until_complete, args=[asyncio.wait([serving])], daemon=True)
         thread.start()
         yield world

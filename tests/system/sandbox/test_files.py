@@ -7,6 +7,7 @@ import json
 import os
 import shlex
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,26 @@ def test_run_keeps_the_private_home_of_one_project_and_nothing_else(lab: Lab, pr
     assert output(project, script) == ["/run/home"]
     assert output(lab.project(), script) == []
     assert not (lab.machine.home / "mark").exists()
+
+
+def test_run_shares_no_state_between_agents_and_reset_deletes_only_its_own(project: Project) -> None:
+    other = replace(project, agent=f"{project.agent}/other")
+    script = "echo $TOKEN $(cat ~/login); echo login > ~/login"
+    assert output(project, script, "--env", "TOKEN", TOKEN="token") == ["token"]
+    assert output(other, script, TOKEN="token") == [""]
+    output(other, "touch kept; ln -s $PWD ~/link; mkdir -p ~/a/b; chmod 0 ~/a ~")
+    assert output(other, "ls -A ~ && ls", "--reset") == ["kept"]
+    assert output(project, script, TOKEN="token") == ["token login"]
+
+
+def test_reset_that_is_refused_keeps_the_home_directory(project: Project) -> None:
+    with project.start("sh", "-c", "touch ~/login; echo ready; read line") as running:
+        assert running.stdout is not None
+        assert running.stdout.readline() == "ready\n"
+        assert project.run("true", options=["--reset"]).returncode != 0
+        running.communicate("\n")
+    assert project.run("true", options=["--reset", "--read", "missing"]).returncode != 0
+    assert output(project, "ls ~") == ["login"]
 
 
 def test_run_with_a_refused_opening_starts_and_saves_nothing(lab: Lab, project: Project) -> None:

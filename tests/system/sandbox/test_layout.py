@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import subprocess
@@ -14,11 +15,19 @@ from types import SimpleNamespace
 import pytest
 
 from replication.errors import OperatorError, UsageError
-from replication.sandbox import bubblewrap, environment
+from replication.sandbox import bubblewrap, safeguards
 from replication.sandbox.bubblewrap import SandboxUnavailableError, explain_failure, find_bubblewrap, invocation
 from replication.sandbox.layout import Layout, Protected, plan
-from replication.sandbox.openings import Openings, load_openings, record_writable, save_openings, state_directory
+from replication.sandbox.openings import (
+    Openings,
+    ever_writable,
+    load_openings,
+    record_writable,
+    save_openings,
+    state_directory,
+)
 from replication.sandbox.paths import Route, is_inside
+from replication.sandbox.presets import preset_for
 from replication.sandbox.self_test import failures
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the sandbox needs Linux")
@@ -69,7 +78,11 @@ def planned(
 
     openings = Openings(paths(read), paths(write), tuple(env.split()))
     protected = Protected(paths(f"clusters/one {secret}"), paths("policies/policy.toml"))
-    return plan(Path.home() / project, openings, protected, ["tool"], repositories=paths(git))
+    found = safeguards.Safeguards(Path.home() / project, False, [Path.home() / project, *ever_writable()])
+    found.add_git()
+    preset = preset_for(["claude"], "unix:/sidecar", found)
+    assert preset is not None
+    return plan(found, openings, protected, ["tool"], private={}, repositories=paths(git), files=preset.files)
 
 
 def visible(layout: Layout, names: str) -> list[str]:
@@ -85,7 +98,7 @@ def test_route_ends_where_the_kernel_does(home: Path, path: str) -> None:
 @pytest.mark.parametrize("role", ["project", "read", "write", "git"])
 def test_plan_refuses_secrets_in_every_role(role: str) -> None:
     sh("ln -s clusters alias; ln -s loop loop")
-    other = str(state_directory(Path("/other")))
+    other = str(state_directory(Path("/other"), "agent"))
     for path in ".", "..", "/", "clusters", "clusters/one/node", "alias", ".local", other, "/proc/1", "/run", "loop":
         with pytest.raises(UsageError):
             planned(**{role: path})
@@ -95,7 +108,13 @@ def test_plan_refuses_secrets_in_every_role(role: str) -> None:
 def test_plan_refuses_the_home_directory_even_without_a_cluster(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(home.parent / "state"))
     with pytest.raises(UsageError):
-        plan(home / "project", Openings(read=(home,)), Protected(), ["true"])
+        plan(
+            safeguards.Safeguards(home / "project", False, []),
+            Openings(read=(home,)),
+            Protected(),
+            ["true"],
+            private={},
+        )
 
 
 def test_plan_refuses_a_cluster_in_a_system_directory() -> None:
@@ -236,9 +255,92 @@ def test_plan_neither_runs_nor_waits_for_the_project(home: Path, monkeypatch: py
     sh("cd project; git init -q; rm .git/config; mkfifo .git/config; new bin/git")
     (home / "project/bin/git").write_text("#!/bin/sh\n: > ~/ran")
     on_path(monkeypatch, "project/bin")
-    monkeypatch.setattr(environment, "GIT_SECONDS", 0.3)
-    planned()
+    monkeypatch.setattr(safeguards, "GIT_SECONDS", 0.3)
+    assert "git settings" in planned().notes[0]
     assert not (home / "ran").exists()
+
+
+def write_hook(directory: str, command: str) -> None:
+    settings = {"hooks": {"PreToolUse": [{"hooks": [{"type": "command", "command": command}]}]}}
+    sh(f"mkdir -p {directory}/.claude")
+    (Path.home() / directory / ".claude/settings.json").write_text(json.dumps(settings))
+
+
+@pytest.mark.parametrize(
+    ("command", "file", "is_given"),
+    [
+        ("~/a/guard --strict", "a/guard", True),
+        ('python3 "$HOME"/a/guard.py|cat', "a/guard.py", True),
+        ('node "${HOME}/a/my guard.js"', "a/my guard.js", True),
+        ("sh -c '~/a/guard now'", "a/guard", True),
+        ("../a/guard", "a/guard", True),
+        ("source ~/a/tokens.sh; true", "a/tokens.sh", False),
+        ('. "$HOME/a/my tokens.sh"', "a/my tokens.sh", False),
+        ("guard --key=$HOME/a/key.pem", "a/key.pem", False),
+        ("~/clusters/one/node/key", "clusters/one/node/key", False),
+    ],
+)
+def test_plan_gives_a_hook_its_scripts_and_reports_its_other_files(
+    home: Path, command: str, file: str, is_given: bool
+) -> None:
+    sh(f"new '{file}'; chmod -f -x a/*.* || true")
+    write_hook(".", command)
+    layout = planned()
+    assert is_inside(home / file, layout.readable) == is_given
+    assert (file in str(layout.notes)) != is_given
+
+
+def test_plan_reports_what_a_hook_lacks_only_until_it_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GUARD_KEY", "secret")
+    write_hook("project", "~/data/file $GUARD_KEY $CLAUDE_PROJECT_DIR/x > /dev/null")
+    opened = planned(read="data", env="GUARD_KEY")
+    assert len({*planned().notes} - {*opened.notes}) == 2
+    assert Path("/run/home/data/file") in opened.home_links
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "git config core.excludesFile ~/.ssh/key",
+        "git config core.hooksPath ~/.ssh",
+        "git config filter.a.clean ~/.ssh/key",
+        "ln -s ~/.ssh/key .git/hooks/pre-commit",
+        "rm -r .git/hooks; ln -s ~/.ssh .git/hooks",
+        "git config --global core.hooksPath hooks; ln -s ~/.ssh hooks",
+        "git config -f ~/data/git core.excludesFile ~/.ssh/key; ln -s data/git ~/.gitconfig",
+        "echo @~/.ssh/notes.md > CLAUDE.md",
+        "mkdir ~/.claude; ln -s ~/data/link ~/.claude/CLAUDE.md; ln -s ~/.ssh/key ~/data/link",
+        "mkdir -p .git/worktrees/a; git init -q ~/.ssh; echo ~/.ssh/.git > .git/worktrees/a/gitdir",
+    ],
+)
+def test_plan_is_not_widened_by_a_safeguard_that_a_run_could_write(home: Path, script: str) -> None:
+    record_writable([home / "data"])
+    write_hook("project", "~/.ssh/key")
+    sh(f"new .ssh/notes.md; cd project; git init -q; {script}")
+    assert not visible(planned(), ".ssh/key .ssh/notes.md .ssh/.git")
+
+
+def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -> None:
+    sh("new .claude/hooks/.env .claude/hooks/guard .claude/.credentials.json")
+    sh("git config --global http.extraHeader MARK")
+    settings = {
+        "env": {"TOKEN": "MARK"},
+        "apiKeyHelper": "MARK",
+        "enabledPlugins": {"MARK": True},
+        "permissions": {"allow": ["MARK"], "additionalDirectories": ["MARK"], "deny": ["WebFetch"]},
+        "hooks": {"Stop": [{"hooks": [{"type": "http", "url": "MARK"}]}]},
+    }
+    (home / ".claude/settings.json").write_text(json.dumps(settings))
+    layout = planned()
+    assert ("WebFetch" in str(layout.files), "MARK" in str(layout)) == (True, False)
+    assert [path.name for path in layout.readable if home in path.parents] == ["guard"]
+    assert len(layout.notes) == 2
+
+
+@pytest.mark.parametrize("text", ["{", "[]", '{"hooks": {"Stop": [1]}}', '{"permissions": {"deny": [1]}}'])
+def test_plan_with_invalid_settings_says_so(text: str) -> None:
+    sh(f"mkdir .claude; echo '{text}' > .claude/settings.json")
+    assert "settings.json" in planned().notes[0]
 
 
 def test_openings_are_saved_for_one_project_and_the_latest_access_wins(home: Path) -> None:
@@ -252,7 +354,7 @@ def test_openings_are_saved_for_one_project_and_the_latest_access_wins(home: Pat
 
 @pytest.mark.parametrize("text", ["", "[]", '{"read": [1]}'])
 def test_openings_that_are_damaged_are_an_error_until_reset(home: Path, text: str) -> None:
-    (state_directory(home) / "openings.json").write_text(text)
+    (home / "openings.json").write_text(text)
     with pytest.raises(OperatorError):
         load_openings(home)
     save_openings(home, Openings())

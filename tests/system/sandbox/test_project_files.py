@@ -1,8 +1,7 @@
-"""The read-only settings of a project and the list of changed files, on repositories that the real git created."""
+"""The git directories of a project and the list of changed files, on repositories that the real git created."""
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +10,6 @@ import pytest
 from tests.support.environment import require_programs
 
 from replication.sandbox import changes, git
-from replication.sandbox.project import RESERVED, protect
 
 
 @pytest.fixture(autouse=True)
@@ -95,61 +93,6 @@ def test_settings_paths_find_the_same_hooks_as_git(project: Path, text: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("script", "expected"),
-    [
-        ("rm -r .git/hooks", ""),
-        ("mkdir -p .husky/_; git config core.hooksPath .husky/_", ".husky"),
-        ("mkdir -p a/b/c; git config --global core.hooksPath a/b/c", "a/b/c"),
-        ("git config -f shared include.path shared; git config include.path ../shared", "shared"),
-        ("mkdir -p a/b; ln -s a/b .idea", "a/b"),
-        ("ln -s ~ .idea; ln -s . .cursor; ln -s .husky .husky", ""),
-        ("mkfifo .idea; git config include.path ../.idea", ""),
-        ("rm -r .git/HEAD .git/refs; echo ~ > .git/commondir", ""),
-        (WORKTREE, ".git/worktrees/tree"),
-    ],
-)
-def test_protect_covers_the_settings_and_nothing_outside(project: Path, script: str, expected: str) -> None:
-    sh(script)
-    with protect(project, [project], Path.home()) as read_only:
-        assert read_only == {project / name for name in (*RESERVED, ".git/config", ".git/hooks", *expected.split())}
-
-
-def test_protect_in_a_worktree_covers_its_pointers_despite_a_decoy(project: Path) -> None:
-    sh(f"{WORKTREE}; mkdir .git/.git")
-    tree, repository = Path.home() / "tree", project / ".git"
-    with protect(tree, [tree, repository], Path.home()) as read_only:
-        names = ("config", "hooks", "worktrees/tree/commondir", "worktrees/tree/gitdir")
-        assert {tree / ".git", *(repository / name for name in names)} <= read_only
-
-
-def test_protect_in_a_subdirectory_covers_the_hooks_of_the_enclosing_repository(project: Path) -> None:
-    sh("mkdir -p web/hooks; git config core.hooksPath web/hooks")
-    with protect(project / "web", [project / "web"], Path.home()) as read_only:
-        assert project / "web/hooks" in read_only
-
-
-def test_placeholders_are_hidden_from_git_and_stay_until_the_last_run_ends(project: Path) -> None:
-    sh("mkdir .codex")
-    with contextlib.ExitStack() as second:
-        with protect(project, [project], Path.home()):
-            second.enter_context(protect(project, [project], Path.home()))
-        assert sh("git add -A; git status --short; git clean -nd -e .codex") == ""
-        assert all(Path(name).is_dir() for name in RESERVED)
-        sh("touch .vscode/mine")
-    assert {path.name for path in project.iterdir()} == {".git", "Makefile", ".codex", ".vscode"}
-    assert sh("git status --short -uall") == "?? .vscode/mine\n"
-
-
-def test_placeholders_are_neither_created_nor_removed_through_a_link(project: Path) -> None:
-    with protect(project, [project], Path.home()):
-        sh("cp -r .claude ~/copy")
-    sh("ln -s ~/copy .claude; ln -s ~/missing .envrc")
-    with protect(project, [project], Path.home()):
-        assert not (Path.home() / "missing").exists()
-    assert (Path.home() / "copy/.gitignore").exists()
-
-
-@pytest.mark.parametrize(
     ("before", "attack", "config", "expected"),
     [
         (":", ":", ".git/config", [".git/config"]),
@@ -186,6 +129,7 @@ def test_list_names_each_escape_through_git_without_running_it(
         (":", "mkfifo .envrc; ln -s /dev/zero CLAUDE.md; ln -s .env .env", [".env", ".envrc", "CLAUDE.md"]),
         (":", "mkdir a ~/b; ln -s a inner; ln -s ~/b outer", ["inner (link)", "outer (link)"]),
         (":", "ln -sf ~/missing .git/logs/HEAD", [".git/logs/HEAD (link)"]),
+        (":", "mkdir -p .claude/worktrees/w; touch .claude/worktrees/w/Makefile", []),
         ("touch a; ln -s a b", "echo 1 > a", []),
         ("mkdir node_modules", "touch node_modules/package.json; ln -s a node_modules/b", ["node_modules/"]),
         (":", "mkdir -p node_modules/{a,b}; touch node_modules/{a,b}/package.json", ["node_modules/"]),

@@ -11,6 +11,7 @@ from typing import IO
 
 import pytest
 from tests.support.dev_cluster import until
+from tests.support.environment import require_programs
 from tests.support.sandbox import Project
 
 from replication.gate.gate import default_cache
@@ -220,6 +221,34 @@ def test_quarantine_restores_terminal_and_then_gives_reason(shell: Shell) -> Non
     assert shell.exit_code() == 77
     assert shell.is_restored()
     assert not (shell.project.path / "warned").exists()
+
+
+@pytest.mark.parametrize("leave", ["stty sane; read line", "kill -TSTP $$", "exit"])
+def test_notice_rings_the_bell_and_waits_while_a_full_screen_program_runs(shell: Shell, leave: str) -> None:
+    shell.start(f"stty raw; curl -s https://new.example & head -c 1; echo leaving; {leave}")
+    before = shell.expect("\a")
+    shell.type("x")
+    assert "acp approve" not in before + shell.expect("leaving")
+    shell.expect("acp approve")
+
+
+@pytest.mark.parametrize("redirection", ["", "</dev/null"])
+@pytest.mark.parametrize("ending", [r"\033]0;", r"\033Pq\033", r"\033[8m\033(0\033[?1049h\033[1;2r"])
+def test_list_on_exit_is_readable_whatever_the_program_wrote_last(
+    project: Project, ending: str, redirection: str
+) -> None:
+    require_programs("tmux")
+    command = shlex.join(project.command("sh", "-c", f"touch Makefile; printf '{ending}'"))
+    script = shlex.quote(rf"{command} {redirection}; printf '\033\\\n\nEND'; sleep 600")
+    tmux = f"tmux -S {project.path}.tmux"
+    project.outside(f"{tmux} new-session -d {script}")
+    try:
+        until(lambda: "END" in project.outside(f"{tmux} capture-pane -p"))
+        screen = project.outside(f"{tmux} capture-pane -pe")
+    finally:
+        project.outside(f"{tmux} kill-server")
+    assert "Makefile" in screen
+    assert screen.replace("\n", "").isprintable()
 
 
 def test_quarantine_ends_job_that_stopped_itself(shell: Shell) -> None:

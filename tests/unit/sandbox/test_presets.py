@@ -10,7 +10,8 @@ import pytest
 
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.sandbox import presets
-from replication.sandbox.presets import preset_for
+from replication.sandbox.presets import Preset, preset_for
+from replication.sandbox.safeguards import Safeguards
 
 SIDECAR = "unix:/run/acp/sidecar.sock"
 
@@ -18,18 +19,23 @@ SIDECAR = "unix:/run/acp/sidecar.sock"
 @pytest.fixture(autouse=True)
 def managed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(presets, "CLAUDE_MANAGED_DIR", tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
     return tmp_path
 
 
+def preset_of(*command: str) -> Preset | None:
+    return preset_for(command, SIDECAR, Safeguards(Path.home() / "project", False, []))
+
+
 def files() -> dict[Path, bytes]:
-    preset = preset_for(["/opt/bin/claude", "-p"], SIDECAR)
+    preset = preset_of("/opt/bin/claude", "-p")
     assert preset is not None
     return dict(preset.files)
 
 
 @pytest.mark.parametrize("command", [["codex"], ["echo", "claude"], ["claude-helper"], ["claude/run"]])
 def test_preset_other_program_gets_no_key(command: list[str]) -> None:
-    assert preset_for(command, SIDECAR) is None
+    assert preset_of(*command) is None
 
 
 def test_preset_keeps_the_managed_settings_of_the_host(managed: Path) -> None:
@@ -38,18 +44,19 @@ def test_preset_keeps_the_managed_settings_of_the_host(managed: Path) -> None:
     for path, content in installed.items():
         path.write_bytes(content)
     assert installed.items() < files().items()
+    (managed / "CLAUDE.md").write_text("Company rules.")
+    assert files()[managed / "CLAUDE.md"].startswith(b"Company rules.\n")
 
 
 def test_preset_overrides_the_settings_that_replace_its_hook() -> None:
-    (settings,) = (json.loads(content) for path, content in files().items() if path.suffix == ".json")
-    assert (settings["disableAllHooks"], settings["allowManagedHooksOnly"]) == (False, True)
-    assert settings["env"]["CLAUDE_CODE_SHELL_PREFIX"] == ""
+    both = [json.loads(content) for path, content in files().items() if path.suffix == ".json"]
+    assert [(one["disableAllHooks"], one["env"]["CLAUDE_CODE_SHELL_PREFIX"]) for one in both] == [(False, "")] * 2
 
 
 def test_preset_also_names_its_settings_on_the_command_line() -> None:
-    preset = preset_for(["claude", "--", "go"], SIDECAR)
+    preset = preset_of("claude", "--", "go")
     assert preset is not None
-    (path,) = (path for path in preset.files if path.suffix == ".json")
+    path = min(path for path in preset.files if path.suffix == ".json")
     assert preset.command == ("claude", f"--settings={path}", "--", "go")
 
 

@@ -43,7 +43,16 @@ def run(
     read: Annotated[list[Path] | None, "Directory that the program may read. Can be repeated.", "DIR"] = None,
     write: Annotated[list[Path] | None, "Directory that the program may change. Can be repeated.", "DIR"] = None,
     env: Annotated[list[str] | None, "Environment variable to pass to the program. Can be repeated.", "NAME"] = None,
-    reset: Annotated[bool, "Forget the values of --read, --write and --env that are saved for this project."] = False,
+    port: Annotated[
+        list[int] | None, "Port of this host's 127.0.0.1 that appears in the sandbox. Can be repeated.", "PORT"
+    ] = None,
+    publish: Annotated[
+        list[int] | None, "Port of the sandbox that appears on this host's 127.0.0.1. Can be repeated.", "PORT"
+    ] = None,
+    clone: Annotated[bool, "Run the program in a clone of this repository, and fetch its commits on exit."] = False,
+    reset: Annotated[
+        bool, "Delete the agent's saved options and home directory for this project. A clone stays."
+    ] = False,
     no_sandbox: Annotated[bool, "Only enforce holds. The program gets all files and the network, and no hook."] = False,
     grace: Annotated[
         float,
@@ -73,10 +82,12 @@ def run(
 ) -> None:
     """Run a program in a sandbox, and stop it when its agent is quarantined.
 
-    The program can change the working directory, and gets a private home directory. It can connect to the hosts that
-    its policy file lists, and any other connection waits for `acp approve`. --read, --write and --env are saved for
-    the working directory. The cluster is that of `acp dev`, unless --dir names a directory with an enforcer
-    certificate.
+    The program can change the working directory, and can leave code there that runs outside the sandbox. Use --clone
+    to prevent that. The program can connect to the hosts that its policy file lists, and any other connection waits for
+    `acp approve`. For --port, the file must list 127.0.0.1:PORT.
+
+    Each agent has a private home directory for each project, and keeps its values of --read, --write, --env, --port and
+    --publish. The cluster is that of `acp dev`, unless --dir names a directory with an enforcer certificate.
 
     A quarantine or termination of the agent, or of a parent agent, kills all of the program's processes. Where a
     sandbox is impossible, as in most containers, --no-sandbox does only that. Without --user, the program can then
@@ -87,13 +98,25 @@ def run(
 
     Examples:
         acp run -- claude
+        acp run --clone --port 5432 --publish 3000 -- claude
         acp run --agent agent-7 --read ../docs --env OPENAI_API_KEY -- python agent.py
         acp run --agent agent-7 --dir cluster --no-sandbox --user agent --require-cgroup -- python agent.py
     """
     agent = agent or _name_of(command[0])
     if no_sandbox:
-        reason = "--no-sandbox gives the program all files and variables"
-        reject_options(reason, read=read or None, write=write or None, env=env or None, reset=reset or None)
+        given = {
+            "read": read,
+            "write": write,
+            "env": env,
+            "port": port,
+            "publish": publish,
+            "clone": clone,
+            "reset": reset,
+        }
+        reject_options(
+            "--no-sandbox gives the program all files, variables and ports",
+            **{name: value or None for name, value in given.items()},
+        )
     else:
         reject_options("a sandbox runs the program as the current user, unlike --no-sandbox", user=user)
     if directory is None and gate_dir is None and genesis is None:
@@ -108,10 +131,12 @@ def run(
     from replication.sandbox.openings import Openings
 
     find_bubblewrap()
-    openings = Openings(tuple(read or ()), tuple(write or ()), tuple(env or ()))
+    openings = Openings(
+        tuple(read or ()), tuple(write or ()), tuple(env or ()), tuple(port or ()), tuple(publish or ())
+    )
     cluster = _open_cluster(directory, gate_dir, genesis)
     try:
-        code = Launch(cluster, agent, command, openings, reset, grace, require_cgroup, note).run()
+        code = Launch(cluster, agent, command, openings, reset, clone, grace, require_cgroup, note).run()
     except ProgramError as error:
         code = _cannot_run(f"{command[0]} in the sandbox", error.cause)
     raise typer.Exit(code)

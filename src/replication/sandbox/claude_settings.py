@@ -1,0 +1,99 @@
+"""Takes the user's deny rules, hooks and instructions from the settings of Claude Code, and nothing else."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from replication.sandbox.environment import HOME
+from replication.sandbox.git import locate
+from replication.sandbox.safeguards import Safeguards
+from replication.sidecar.hook_config import is_own_hook
+
+_INSTRUCTIONS: Final = ("CLAUDE.md", "CLAUDE.local.md", ".claude/CLAUDE.md", ".claude/rules/**/*.md")
+
+_MAX_INSTRUCTION_FILES: Final = 200
+"""Ends a flood of imports."""
+
+_LOCAL_HOOKS: Final = ("command", "prompt", "agent")
+"""The types of hook that need no server of the user. The settings of the other types can hold tokens."""
+
+_REPORTED: Final = ("enabledPlugins", "sandbox", "autoMode", "deniedMcpServers", "disabledMcpjsonServers")
+"""The settings that can hold safeguards, but are not copied."""
+
+
+def with_safeguards(settings: dict[str, Any], safeguards: Safeguards) -> dict[str, Any]:
+    """Return `settings` with the user's restrictions and hooks, and add the files that they need to `safeguards`."""
+    project = safeguards.project
+    directory = project / (os.environ.get("CLAUDE_CONFIG_DIR") or Path.home() / ".claude")
+    safeguards.aliases[directory] = HOME / ".claude"
+    safeguards.ignored += ["CLAUDE.md", "CLAUDE.local.md", ".claude/CLAUDE.md", ".claude/rules", ".claude/hooks"]
+    safeguards.add_hooks(directory / "hooks")
+    _add_instructions(directory, safeguards)
+    for base, name in (
+        (directory, "settings.json"),
+        (project, ".claude/settings.json"),
+        (project, ".claude/settings.local.json"),
+    ):
+        merged = copy.deepcopy(settings)
+        try:
+            omitted = _merge(base / name, base, merged, safeguards)
+        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+            safeguards.notes.append(f"{base / name} is not valid, so its rules and hooks may not apply in the sandbox")
+            continue
+        if base == directory or safeguards.is_clone:  # Otherwise Claude Code reads the file itself.
+            settings = merged
+            safeguards.notes += [f"{part} in {base / name} is not copied to the sandbox" for part in omitted]
+    return settings
+
+
+def _merge(file: Path, base: Path, merged: dict[str, Any], safeguards: Safeguards) -> list[str]:
+    """Add the safeguards of one file to `merged`, and return a description of each that was omitted."""
+    own = json.loads(safeguards.read(file).removeprefix("\ufeff").strip() or "{}")
+    omitted = [name for name in _REPORTED if own.get(name)]
+    permissions = merged.setdefault("permissions", {})
+    for name, value in own.get("permissions", {}).items():
+        if name in ("deny", "ask"):
+            rules = [*permissions.get(name, []), *value, *(_with_absolute_path(rule, base) for rule in value)]
+            permissions[name] = list(dict.fromkeys(rules))
+        elif name.startswith(("block", "deny", "disable")) and value:
+            permissions[name] = value
+        elif name == "defaultMode" and value in ("default", "plan", "dontAsk"):
+            omitted.append(name)
+    for event, groups in ({} if own.get("disableAllHooks") else own.get("hooks", {})).items():
+        for group in groups:
+            omitted += [f"a hook of type {hook['type']}" for hook in group["hooks"] if hook["type"] not in _LOCAL_HOOKS]
+            hooks = [hook for hook in group["hooks"] if hook["type"] in _LOCAL_HOOKS and not is_own_hook(hook)]
+            merged["hooks"].setdefault(event, []).append(group | {"hooks": hooks})
+            for hook in hooks:
+                safeguards.add_command(" ".join([hook.get("command", ""), *hook.get("args", [])]), file)
+                safeguards.notes.append(
+                    "your hooks run in the sandbox. One that fails for lack of access stops no call"
+                )
+    return omitted
+
+
+def _with_absolute_path(rule: str, base: Path) -> str:
+    """Rewrite a rule whose path starts at the home directory (`~/`) or at the `base` of its settings file (`/`)."""
+    pattern = r"^(Read|Edit|Write)\((~?)/(?!/)"
+    return re.sub(pattern, lambda match: f"{match[1]}(/{(Path.home() if match[2] else base).resolve()}/", rule)
+
+
+def _add_instructions(directory: Path, safeguards: Safeguards) -> None:
+    """Add the instructions of the user and of the project's parent directories, and the files that those import."""
+    places = [(directory, "CLAUDE.md"), (directory, "rules/**/*.md")]
+    places += [(parent, pattern) for parent in safeguards.project.parents for pattern in _INSTRUCTIONS]
+    files = [file for base, pattern in places for file in base.glob(pattern)]
+    for file in files:
+        safeguards.add(file)
+    files += [safeguards.project / name for name in _INSTRUCTIONS]
+    for file in files:  # The list grows with each import.
+        for name in re.findall(r"(?<!\S)@([^\s#]+)", safeguards.read(file)):
+            path = Path(os.path.normpath(locate(name, Path(os.path.realpath(file)).parent)))
+            safeguards.add(path, file, may_be_secret=path.suffix != ".md")
+            if path in safeguards.selected and path not in files and len(files) < _MAX_INSTRUCTION_FILES:
+                files.append(path)
