@@ -180,7 +180,7 @@ class Clone:
         count = int(self._git("rev-list", "--count", f"HEAD..{commit}^{{commit}}", "--"))
         reference = f"refs/remotes/{self._branch}"
         dropped = self._git("rev-list", "-n", "1", "--ignore-missing", reference, "--not", commit, "HEAD", "--")
-        self._git("update-ref", "--create-reflog", "--no-deref", "-m", "acp run", reference, f"{commit}^{{commit}}")
+        self._git("update-ref", "--create-reflog", "--no-deref", reference, f"{commit}^{{commit}}")
         if dropped:
             self._say(f"acp run: {self._branch} no longer contains its earlier commit {dropped}.")
         self._say(f"acp run: fetched the branch {self._branch}, with {pluralize(count, 'commit')} that you lack.")

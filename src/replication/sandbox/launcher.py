@@ -73,7 +73,7 @@ class Launch:
         agent: The agent's fixed name.
         command: The program and its arguments.
         openings: The openings to add to the agent's saved ones.
-        reset: Whether the saved openings and the home directories are deleted first.
+        reset: Whether the agent's saved openings and home directories are deleted first.
         uses_clone: Whether the program gets a clone in place of the project.
         grace_seconds: The time for which the program may stay suspended.
         require_cgroup: Whether the lack of a cgroup is an error.
