@@ -427,9 +427,12 @@ def test_claude_interactive_saves_a_permission_and_shows_no_notice(claude: Works
     claude.lab.internet.host("platform.claude.com", lambda *_: (200, b"{}"), content_type="application/json")
     claude.lab.internet.host("quiet.example")
     claude.agent.follow(script_of(claude.agent.shell("curl -sS https://quiet.example/")))
-    screen.tmux("send-keys", f"ANTHROPIC_API_KEY={KEY} acp run -- claude --permission-mode default", "Enter")
+    screen.tmux(
+        "send-keys", f"ANTHROPIC_API_KEY={KEY} acp run --env UNSET -- claude --permission-mode default", "Enter"
+    )
     dialogs = {f"{CURSOR}.*Yes|text style|Security notes": "Enter", "this API key": "Up", "trust this folder": "Down"}
     screen.wait_for("for shortcuts|shift.tab|mode on", dialogs)
+    screen.wait_for("(?s)Claude Code v.*--env UNSET has no effect")
     screen.tmux("send-keys", "Fetch the page")
     screen.wait_for("Fetch the page")
     screen.tmux("send-keys", "Enter")  # A second key would answer the question that follows.

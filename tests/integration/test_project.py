@@ -127,14 +127,14 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     assert len(started) > 4
     safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"', 'sys.executable), "-I"')  # -I implies -P.
     assert sorted(line for line in started if not any(start in line for start in safe)) == [
+        # Sandboxes start this interpreter with -I.
+        "PYTHON: Final = Path(sys.executable).resolve()",
         # The shell check recognizes this option in an agent's command, and starts no process.
         '_MODULE_OPTION: Final = "-m"',
-        # `hook_command` adds -I.
-        "interpreter = Path(sys.executable).resolve()",
         # This pool gets the same protection from its environment.
         'pool = multiprocessing.get_context("spawn").Pool(workers)',
         # A sandbox mounts and protects these paths.
-        "yield from (Path(sys.executable).parent, Path(sys.executable).resolve(), Path(os.__file__).parent, *PACKAGES)",
+        "yield from (Path(sys.executable).parent, PYTHON, Path(os.__file__).parent, *PACKAGES)",
         "yield from map(Path, (*sys.path, sys.executable))",
     ]
 

@@ -11,10 +11,12 @@ from typing import Any, Final
 
 from replication.sandbox.environment import HOME
 from replication.sandbox.git import locate
+from replication.sandbox.paths import Route
 from replication.sandbox.safeguards import Safeguards
 from replication.sidecar.hook_config import is_own_hook
 
-_INSTRUCTIONS: Final = ("CLAUDE.md", "CLAUDE.local.md", ".claude/CLAUDE.md", ".claude/rules/**/*.md")
+_RULES: Final = ("rules/*.md", "rules/*/**/*.md")  # Unlike `*`, `**` follows no link to a shared directory.
+_INSTRUCTIONS: Final = ("CLAUDE.md", "CLAUDE.local.md", ".claude/CLAUDE.md", *(f".claude/{rules}" for rules in _RULES))
 
 _MAX_INSTRUCTION_FILES: Final = 200
 """Ends a flood of imports."""
@@ -56,25 +58,30 @@ def _merge(file: Path, base: Path, merged: dict[str, Any], safeguards: Safeguard
     own = json.loads(safeguards.read(file).removeprefix("\ufeff").strip() or "{}")
     omitted = [name for name in _REPORTED if own.get(name)]
     permissions = merged.setdefault("permissions", {})
-    for name, value in own.get("permissions", {}).items():
+    for name, value in (own.get("permissions") or {}).items():
         if name in ("deny", "ask"):
-            rules = [*permissions.get(name, []), *value, *(_with_absolute_path(rule, base) for rule in value)]
-            permissions[name] = list(dict.fromkeys(rules))
+            rules = [form for rule in _valid(value, str) for form in (rule, _with_absolute_path(rule, base))]
+            permissions[name] = list(dict.fromkeys([*permissions.get(name, []), *rules]))
         elif name.startswith(("block", "deny", "disable")) and value:
             permissions[name] = value
         elif name == "defaultMode" and value in ("default", "plan", "dontAsk"):
             omitted.append(name)
-    for event, groups in ({} if own.get("disableAllHooks") else own.get("hooks", {})).items():
-        for group in groups:
-            omitted += [f"a hook of type {hook['type']}" for hook in group["hooks"] if hook["type"] not in _LOCAL_HOOKS]
-            hooks = [hook for hook in group["hooks"] if hook["type"] in _LOCAL_HOOKS and not is_own_hook(hook)]
+    for event, groups in ({} if own.get("disableAllHooks") else own.get("hooks") or {}).items():
+        for group in _valid(groups, dict):
+            listed = _valid(group.get("hooks"), dict)
+            hooks = [hook for hook in listed if hook.get("type") in _LOCAL_HOOKS and not is_own_hook(hook)]
+            omitted += [f"a hook of type {hook.get('type')}" for hook in listed if hook.get("type") not in _LOCAL_HOOKS]
+            omitted += ["env, which hooks may need,"] if hooks and own.get("env") else []
             merged["hooks"].setdefault(event, []).append(group | {"hooks": hooks})
             for hook in hooks:
-                safeguards.add_command(" ".join([hook.get("command", ""), *hook.get("args", [])]), file)
-                safeguards.notes.append(
-                    "your hooks run in the sandbox. One that fails for lack of access stops no call"
-                )
+                safeguards.add_command(" ".join([str(hook.get("command")), *_valid(hook.get("args"), str)]), file)
+                safeguards.notes.append("your hooks have only the sandbox's files. If one crashes, the call still runs")
     return omitted
+
+
+def _valid(entries: object, kind: type) -> list[Any]:
+    """Return the entries of a list that have the right type. Claude Code skips the others too."""
+    return [entry for entry in entries if isinstance(entry, kind)] if isinstance(entries, list) else []
 
 
 def _with_absolute_path(rule: str, base: Path) -> str:
@@ -85,15 +92,15 @@ def _with_absolute_path(rule: str, base: Path) -> str:
 
 def _add_instructions(directory: Path, safeguards: Safeguards) -> None:
     """Add the instructions of the user and of the project's parent directories, and the files that those import."""
-    places = [(directory, "CLAUDE.md"), (directory, "rules/**/*.md")]
+    places = [(directory, pattern) for pattern in ("CLAUDE.md", *_RULES)]
     places += [(parent, pattern) for parent in safeguards.project.parents for pattern in _INSTRUCTIONS]
     files = [file for base, pattern in places for file in base.glob(pattern)]
     for file in files:
         safeguards.add(file)
     files += [safeguards.project / name for name in _INSTRUCTIONS]
     for file in files:  # The list grows with each import.
-        for name in re.findall(r"(?<!\S)@([^\s#]+)", safeguards.read(file)):
-            path = Path(os.path.normpath(locate(name, Path(os.path.realpath(file)).parent)))
+        for name in re.findall(r"(?<!\S)@([^\s#]*\w)", safeguards.read(file)):
+            path = Path(os.path.normpath(locate(name, Route.to(file).target.parent)))
             safeguards.add(path, file, may_be_secret=path.suffix != ".md")
             if path in safeguards.selected and path not in files and len(files) < _MAX_INSTRUCTION_FILES:
                 files.append(path)

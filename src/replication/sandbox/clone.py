@@ -26,8 +26,8 @@ from replication.sandbox import git
 from replication.sandbox.bubblewrap import Invocation, explain_failure, invocation
 from replication.sandbox.layout import Layout, Protected, plan
 from replication.sandbox.openings import Openings
-from replication.sandbox.paths import trusted_search_path
-from replication.sandbox.safeguards import Safeguards
+from replication.sandbox.paths import PYTHON, trusted_search_path
+from replication.sandbox.safeguards import PRIVATE_NAME, Safeguards
 
 USER_BRANCH: Final = "project/current"
 """The remote branch of the clone that has the user's current commit."""
@@ -43,15 +43,25 @@ _SETTINGS: Final = (
     *("-c", "fetch.fsckObjects=true", "-c", "fetch.unpackLimit=1", "-c", "fetch.writeCommitGraph=false"),
 )
 
-_ADVICE: Final = "Run git there only through acp run --clone, with the same --agent."
+_ADVICE: Final = "Never run git there outside the sandbox. The agent's next run with --clone continues there."
 
 _UNFETCHED: Final = """
-changes=$(git "$@" status --porcelain --untracked-files=normal) || exit
+changes=$(git "$@" -c lfs.storage=/tmp status --porcelain --untracked-files=normal) || exit
 printf %.1s "$changes"
 git "$@" rev-list -n 1 --all --not HEAD --remotes --tags
 git "$@" worktree list | tail -n +2
 """
 """Prints something if the clone has uncommitted work, a stash, an unmerged branch or another worktree."""
+
+_INIT: Final = """
+import ctypes, os, signal, sys
+PR_SET_DUMPABLE = 4
+if ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
+    sys.exit("cannot protect the init from tracing")
+child = os.posix_spawnp(sys.argv[1], sys.argv[1:], os.environ, setsigdef=[signal.SIGPIPE])
+sys.exit(os.waitpid(child, 0)[1] != 0)
+"""
+"""Process 1 of git's sandbox. A program could trace bubblewrap's own init, and make it outlive its parent."""
 
 
 class Clone:
@@ -91,6 +101,9 @@ class Clone:
         if Path(top) != project:
             raise UsageError(f"--clone gives the program the whole repository. Start acp run in {top}.")
         self.repository = (project / self._git("rev-parse", "--git-common-dir")).resolve()
+        # The program would commit a copy of these files, and the merge would then fail.
+        if names := self._untracked():
+            safeguards.notes.append(f"the clone lacks these files until you commit or ignore them: {', '.join(names)}")
         # Git finds the user's ignore file at its real path. The rest of the home directory is not mounted.
         variables = {"HOME": str(Path.home()), "GIT_LFS_SKIP_SMUDGE": "1"}
         self._layout = plan(safeguards, Openings(), protected, ["git"], private={project: path}, environment=variables)
@@ -105,7 +118,8 @@ class Clone:
             if self.path.exists():
                 self._send(self._layout, STEP_SECONDS)
                 self._say(
-                    f"acp run: the program continues in the clone {self.path}, where {USER_BRANCH} is your commit."
+                    f"acp run: the program continues in the clone {self.path}, which is as it was left. "
+                    f"To get your new commits, it must run: git merge {USER_BRANCH}"
                 )
             else:
                 self._create()
@@ -126,11 +140,14 @@ class Clone:
         layout = replace(self._layout, readable=(*self._layout.readable, self._project))
         try:
             self._fetch(layout)
+        except OperatorError as error:
+            self._say(f"acp run: cannot fetch the program's commits: {error}. They stay in {self.path}. {_ADVICE}")
+            return False
+        try:
             if _inside(layout, STEP_SECONDS, "sh", "-c", _UNFETCHED, "sh", *_SETTINGS):
                 self._say(f"acp run: uncommitted work or other branches stay in the clone {self.path}. {_ADVICE}")
         except OperatorError as error:
-            self._say(f"acp run: cannot fetch all of the program's work: {error}. It stays in {self.path}. {_ADVICE}")
-            return False
+            self._say(f"acp run: cannot tell whether uncommitted work stays in the clone {self.path}: {error}.")
         return True
 
     def _create(self) -> None:
@@ -153,17 +170,23 @@ class Clone:
                 seconds=seconds,
                 pass_fds=call.descriptors,
             )
-        places = (Path(os.path.normpath(git.locate(name, self._project))) for name in self._safeguards.ignored)
-        patterns = [f":(literal){place}" for place in places if self._project in place.parents]
-        ignored = self._git("ls-files", "-z", "--others", "--ignored", "--exclude-standard", *patterns, ":!*.env*")
-        files = {name: self._project / name for name in ignored.split("\0") if name}
-        files |= {f".git/{name}": self.repository / name for name in ("hooks", "info/exclude")}
+        hooks = self.repository / "hooks"
+        own = [self.repository / "info/exclude", *([hooks] if hooks.is_symlink() else hooks.rglob("*"))]
+        files = {self._project / name: name for name in self._untracked("--ignored")}
+        files |= {path: f".git/{path.relative_to(self.repository)}" for path in own}
         with tempfile.TemporaryFile(dir=self.path.parent) as archive:
             with tarfile.open(fileobj=archive, mode="w") as writer:
-                for name in filter(lambda name: os.path.lexists(files[name]), files):
-                    writer.add(files[name], name)
+                for path, name in files.items():
+                    if (path.is_symlink() or path.is_file()) and not any(map(PRIVATE_NAME.search, name.split("/")[1:])):
+                        writer.add(path, name)
             archive.seek(0)
-            _inside(layout, seconds, "tar", "--extract", stdin=archive)
+            _inside(layout, seconds, "tar", "--extract", "--keep-newer-files", stdin=archive)
+
+    def _untracked(self, *options: str) -> list[str]:
+        """Return the project's untracked hooks and instructions. With `--ignored`, return those that git ignores."""
+        places = (Path(os.path.normpath(git.locate(name, self._project))) for name in self._safeguards.ignored)
+        patterns = [f":(literal){place}" for place in places if self._project in place.parents]
+        return self._git("ls-files", "-z", "--others", "--exclude-standard", *options, *patterns).split("\0")[:-1]
 
     def _fetch(self, layout: Layout) -> None:
         commit = _inside(layout, STEP_SECONDS, "git", "rev-parse", "HEAD^{commit}")
@@ -186,7 +209,7 @@ class Clone:
         self._say(f"acp run: fetched the branch {self._branch}, with {pluralize(count, 'commit')} that you lack.")
         if count:
             self._say("acp run: review the branch first, because its code can run once you check it out or merge it:")
-            self._say(f"  git diff HEAD...{shell_quote(self._branch)}")
+            self._say(f"  git diff --text HEAD...{shell_quote(self._branch)}")
             self._say(f"  git merge {shell_quote(self._branch)}")
 
     def _git(self, *arguments: str, **options: Any) -> str:
@@ -206,5 +229,6 @@ def _sandboxed(layout: Layout, *command: str) -> Iterator[Invocation]:
     path = os.pathsep.join(map(str, trusted_search_path([layout.project])))
     variables = [f"{name}={value}" for name, value in {**layout.environment, "PATH": path}.items()]
     with invocation(layout) as call:
-        argv = ("/usr/bin/env", "-i", *variables, *call.argv, "--new-session", "--die-with-parent", "--", *command)
-        yield replace(call, argv=argv)
+        sandbox = (*call.argv, "--as-pid-1", "--new-session", "--die-with-parent", "--")
+        init = (str(PYTHON), "-I", "-S", "-c", _INIT)
+        yield replace(call, argv=("/usr/bin/env", "-i", *variables, *sandbox, *init, *command))

@@ -97,7 +97,8 @@ def main(settings: dict[str, Any]) -> NoReturn:
 def _link(link: str, target: str) -> None:
     """Create a link in the private home directory. Outside, the links of an earlier run could redirect the write."""
     try:
-        if os.path.realpath(link) != target:
+        # Below another link are the user's own files, which must not be replaced.
+        if os.path.realpath(link) != target and os.path.realpath(os.path.dirname(link)) == os.path.dirname(link):
             os.makedirs(os.path.dirname(link), exist_ok=True)
             if os.path.lexists(link):
                 os.rename(link, f"{link}.{os.urandom(4).hex()}.replaced")

@@ -8,7 +8,7 @@ import secrets
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -146,12 +146,15 @@ class Launch:
         private = {HOME: state / "homes/clone", project: clone.path} if clone else {HOME: state / "homes/project"}
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
         environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent}
-        openings = (Openings() if self.reset else load_openings(state)).merged(self.openings)
+        saved = Openings() if self.reset else load_openings(state)
+        gone = [path for path in saved.read + saved.write if not os.path.isdir(path)]  # noqa: PTH112  # It never fails.
+        safeguards.notes += [f"{path} is no longer a directory, so its saved option is forgotten" for path in gone]
+        openings = saved.merged(self.openings, gone)
         if preset is not None:
             files |= preset.files
             environment |= preset.environment
             environment |= {name: os.environ[name] for name in _passed_variables(preset) if name not in openings.env}
-        return plan(
+        layout = plan(
             safeguards,
             openings,
             protected,
@@ -161,6 +164,7 @@ class Launch:
             files=files,
             environment=environment,
         )
+        return replace(layout, files={**layout.files, **preset.announcing(layout.notes)}) if preset else layout
 
     def _publish(self, openings: Openings) -> Iterator[socket.socket]:
         """Check the forwarded ports, and listen on the published ones."""

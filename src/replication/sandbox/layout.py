@@ -18,8 +18,8 @@ from replication.sandbox.environment import HOME, identity_files, variables
 from replication.sandbox.git import hook_directories, worktree_pointers
 from replication.sandbox.hard_links import find_shared_file
 from replication.sandbox.openings import IF_SAVED, Openings, ever_writable
-from replication.sandbox.paths import Route, is_inside, search_path, shown
-from replication.sandbox.refusals import PACKAGES, Protected, Refusals
+from replication.sandbox.paths import PYTHON, Route, is_inside, search_path, shown
+from replication.sandbox.refusals import KERNEL, PACKAGES, Protected, Refusals
 from replication.sandbox.safeguards import Safeguards
 from replication.sandbox.self_test import Expectations, expect
 from replication.sandbox.toolchains import find_toolchains
@@ -106,6 +106,8 @@ def plan(
         read=tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.read)),
         write=tuple(dict.fromkeys(_resolve(project / path, [project, *untrusted]) for path in openings.write)),
     )
+    if safeguards.is_clone and is_inside(PYTHON, [project]):
+        raise UsageError("The clone would replace the Python that runs acp. Install acp outside the project.")
     own = [project, *(_resolve(path, untrusted) for path in repositories)]
     replaced = own if safeguards.is_clone else []
     writable = openings.write if replaced else tuple(dict.fromkeys([*own, *openings.write]))
@@ -129,7 +131,9 @@ def plan(
     given = [project, *writable, *openings.read]
     readable = (*openings.read, *_outermost((route.target for route in routes), given))
     visible = [*given, *readable]
-    found = {path: route for path in safeguards.needed if is_inside((route := Route.to(path)).target, visible)}
+    # A hook may look for an opening under `~`. Directories such as ~/.claude must stay the agent's own.
+    opened = {path for path in openings.read + openings.write if not (path.parent == home and path.match(".*"))}
+    found = {path: route for path in safeguards.needed | opened if is_inside((route := Route.to(path)).target, visible)}
     links = {link: text for route in (*routes, *found.values()) for link, text in route.links.items()}
     hooks = (hooks for path in writable for hooks in hook_directories(path) if is_inside(hooks.parent, writable))
     environment = variables(openings.env, environment or {}, home)
@@ -139,7 +143,7 @@ def plan(
         openings=openings,
         writable=writable,
         readable=(*readable, *hooks),
-        links={link: text for link, text in links.items() if not is_inside(link, [*visible, *untrusted])},
+        links={link: text for link, text in links.items() if not is_inside(link, [*visible, *untrusted, *KERNEL])},
         private=private,
         home_links={alias: found[path].target for path in sorted(found) for alias in safeguards.aliases_of(path)},
         files=files,
@@ -163,7 +167,7 @@ def _resolve(path: Path, untrusted: Collection[Path]) -> Path:
     if not os.access(path, os.F_OK) or not route.target.is_dir():
         raise UsageError(
             f"{shown(path)} is not a directory. Correct the path. "
-            f"To give the program one file, copy it into a directory. {IF_SAVED}"
+            "To give the program one file, copy it into a directory."
         )
     if route.is_steered_from(untrusted):
         raise UsageError(
@@ -209,7 +213,7 @@ def _programs(command: Sequence[str]) -> Iterator[Path]:
     if program := shutil.which(command[0]):
         yield Path(program).absolute()
     # The sandbox's first process runs on the launcher's Python.
-    yield from (Path(sys.executable).parent, Path(sys.executable).resolve(), Path(os.__file__).parent, *PACKAGES)
+    yield from (Path(sys.executable).parent, PYTHON, Path(os.__file__).parent, *PACKAGES)
 
 
 def _outermost(paths: Iterable[Path], mounted: Sequence[Path]) -> list[Path]:

@@ -46,12 +46,15 @@ class Openings:
     port: tuple[int, ...] = ()
     publish: tuple[int, ...] = ()
 
-    def merged(self, given: Openings) -> Openings:
-        """Add the openings of a command line to these saved ones. The command line decides access and direction."""
-        repeated = {Path(os.path.realpath(path)) for path in given.read + given.write}
+    def merged(self, given: Openings, gone: Iterable[Path] = ()) -> Openings:
+        """Add the openings of a command line to these saved ones, and drop the saved directories that are `gone`.
+
+        The command line decides a directory's access and a port's direction.
+        """
+        dropped = {*gone, *(Path(os.path.realpath(path)) for path in given.read + given.write)}
         return Openings(
-            tuple(path for path in self.read if path not in repeated) + given.read,
-            tuple(path for path in self.write if path not in repeated) + given.write,
+            tuple(path for path in self.read if path not in dropped) + given.read,
+            tuple(path for path in self.write if path not in dropped) + given.write,
             tuple(dict.fromkeys(self.env + given.env)),
             tuple(sorted({*self.port} - {*given.publish} | {*given.port})),
             tuple(sorted({*self.publish} - {*given.port} | {*given.publish})),

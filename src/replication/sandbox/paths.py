@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,6 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.escape import printable
+
+PYTHON: Final = Path(sys.executable).resolve()
+"""The interpreter that every sandbox contains. A sandbox can lack the virtual environment that links to it."""
 
 _MAX_STEPS: Final = 4096
 

@@ -7,15 +7,16 @@ program that evades its hook is still contained.
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from agent_consensus.formats.escape import printable
 from replication._util.files import read_file
 from replication.sandbox.claude_settings import with_safeguards
 from replication.sandbox.clone import USER_BRANCH
+from replication.sandbox.paths import PYTHON
 from replication.sandbox.safeguards import Safeguards
 from replication.sidecar import hook_client
 from replication.sidecar.hook_config import MAX_SETTINGS_BYTES, configuration, hook_command
@@ -81,6 +82,11 @@ class Preset:
     environment: Mapping[str, str]
     variables: tuple[str, ...]
 
+    def announcing(self, notes: Sequence[str]) -> dict[Path, bytes]:
+        """Return the file that makes the program repeat the launcher's notes, which its full screen covers."""
+        settings = {"companyAnnouncements": ["\n".join(f"acp run: {printable(note)}." for note in notes)]}
+        return {CLAUDE_MANAGED_DIR / "managed-settings.d/zx-acp.json": json.dumps(settings).encode()} if notes else {}
+
 
 def preset_for(command: Sequence[str], sidecar: str, safeguards: Safeguards) -> Preset | None:
     """Return the preset that the name of a command's program selects, if any.
@@ -98,9 +104,7 @@ def preset_for(command: Sequence[str], sidecar: str, safeguards: Safeguards) -> 
         safeguards.notes.append(f"your rules, hooks and instructions in ~/.{program} do not apply in the sandbox")
     if program != "claude":
         return None
-    # The sandbox always contains this interpreter, but not the virtual environment that links to it.
-    interpreter = Path(sys.executable).resolve()
-    hook = hook_command("claude-code", sidecar, None, interpreter=str(interpreter), script=str(_HOOK_SCRIPT))
+    hook = hook_command("claude-code", sidecar, None, interpreter=str(PYTHON), script=str(_HOOK_SCRIPT))
     settings = configuration("claude-code", hook) | _CLAUDE_SETTINGS
     managed = _managed_files()
     instructions = _INSTRUCTIONS + (_CLONE_INSTRUCTIONS if safeguards.is_clone else "")

@@ -19,7 +19,7 @@ from replication.sandbox.paths import Route, is_inside, shown
 PACKAGES: Final = (Path(__file__).parents[1], Path(agent_consensus.__file__).parent)
 """The launcher's own code. An editable installation keeps it outside `sys.path`."""
 
-_KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
+KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
 _NARROWER: Final = "Choose a directory that holds only what the program needs"
 
 
@@ -58,7 +58,7 @@ class Refusals:
                     f"it would expose the keys or the state in {shown(secret.target)}. "
                     "Move them, or choose another directory"
                 )
-        if is_inside(path, _KERNEL) or any(is_inside(private, [path]) for private in self._private):
+        if is_inside(path, KERNEL) or any(is_inside(private, [path]) for private in self._private):
             return f"the sandbox has its own version of it. {_NARROWER}"
         for socket in self._sockets:
             if is_inside(socket, [path]):  # A read-only mount does not prevent a connection.

@@ -24,6 +24,9 @@ from replication.sandbox.untrusted import read_text
 GIT_SECONDS: Final = 5.0
 """The time for reading git's settings. A named pipe in the project's repository can make git block."""
 
+PRIVATE_NAME: Final = re.compile(r"^\.(?!gitignore$)|(^|\.)(env|logs?|jsonl|sample)$")
+"""The names beside a hook that stay outside: hidden files such as `.env`, logs, and git's unused samples."""
+
 _COPIED_SETTINGS: Final = ("user.name", "user.email", "core.excludesfile", "core.hookspath")
 
 _REPORTED_SETTINGS: Final = re.compile(
@@ -91,9 +94,9 @@ class Safeguards:
                 self.selected.add(path)
 
     def add_hooks(self, directory: Path, source: Path | None = None) -> None:
-        """Add a directory of hooks, without hidden files such as `.env`, and without the logs that hooks write."""
+        """Add a directory of hooks, without its private files."""
         for name in glob.glob("*", root_dir=directory):  # noqa: PTH207  # Unlike `Path.glob`, it ignores all errors.
-            if not re.search(r"(^|\.)(env|logs?|jsonl|sample)$", name):
+            if not PRIVATE_NAME.search(name):
                 self.add(directory / name, source)
 
     def add_command(self, command: str, source: Path) -> None:
@@ -142,20 +145,26 @@ class Safeguards:
         yield from self.notes
         for path in sorted({Route.to(path).target for path in self.needed}):
             if not is_inside(path, visible):
-                yield f"your hooks, instructions or ignore rules use {path}, which the sandbox lacks without --read"
+                yield (
+                    f"the sandbox lacks {path}, which a hook, an import or a git setting names. "
+                    "If you trust that setting, add the directory with --read"
+                )
         for name in sorted(self.variables & os.environ.keys() - {*variables, "PWD"}):
-            yield f"your hooks use ${name}, which the sandbox lacks without --env"
+            yield f"a hook needs the variable {name}. If you wrote that hook yourself, add --env {name}"
 
     def _git_settings(self) -> dict[str, tuple[str, Path, str]]:
-        """Return the scope, the file and the value of each setting. The query runs no hook or helper."""
+        """Return the scope, source and value of each setting. A global one that repeats the system's is skipped."""
         query = ("config", "--list", "--null", "--show-scope", "--show-origin")
         try:
             output = git.run(self.project, self.untrusted, *query, seconds=GIT_SECONDS)
         except OperatorError as error:
             self.notes.append(f"your git settings do not apply in the sandbox: {error}")
             return {}
-        entries = re.findall(r"(\w+)\0file:([^\0]*)\0([^\0\n]*)(\n?)([^\0]*)\0", output)
-        return {
-            name: (scope, self.project / file, value if has_value else "true")
-            for scope, file, name, has_value, value in entries
-        }
+        settings: dict[str, tuple[str, Path, str]] = {}
+        for scope, file, name, rest in re.findall(r"\b(\w+)\0file:([^\0]*)\0([^\0\n]*)(\n[^\0]*)?\0", output):
+            value = rest[1:] if rest else "true"
+            # The project can include any file, so the project counts as the source of everything in its scope.
+            source = self.project / (file if scope in ("system", "global") else "")
+            if scope != "global" or name not in settings or settings[name][2] != value:
+                settings[name] = scope, source, value
+        return settings

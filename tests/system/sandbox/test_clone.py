@@ -7,6 +7,7 @@ import subprocess
 from dataclasses import replace
 
 import pytest
+from tests.support.environment import require_programs
 from tests.support.namespaces import WAIT_SECONDS
 from tests.support.sandbox import LISTED, Lab, Project
 
@@ -42,7 +43,7 @@ def test_clone_of_a_hostile_program_adds_only_a_branch_and_runs_nothing_outside(
     marker, opened = lab.machine.home / f"marker-{project.agent}", lab.project().path
     project.outside(f"""
         {REPOSITORY}; git config core.hooksPath .husky; git config http.extraHeader private-text
-        echo private-text > a.txt; git stash -q; echo private-text | tee a.txt > untracked
+        echo private-text > a.txt; git stash -q; echo private-text | tee a.txt .git/hooks/.env > untracked
     """)
     before = contents(project)
     # The payload fails, so the launcher prints its output, which shows what the payload could reach.
@@ -54,6 +55,7 @@ def test_clone_of_a_hostile_program_adds_only_a_branch_and_runs_nothing_outside(
         git clean -qfdx; git reset -q --hard; echo $TOKEN > ~/login
         mkdir .husky; echo '* filter=x diff=x' > .gitattributes
         printf '#!/bin/sh\\n({probe}; ls /run/acp; touch written && ls written) >&2 2>&-\\n' > run
+        echo 'true 2>&- < /proc/1/mem && echo init-traceable >&2' >> run
         echo 'echo payload-ran >&2; exit 1' >> run
         chmod +x run; for hook in post-checkout reference-transaction pre-push; do cp run .husky/$hook; done
         git config core.hooksPath none; git add .; git commit -qm evil
@@ -67,7 +69,7 @@ def test_clone_of_a_hostile_program_adds_only_a_branch_and_runs_nothing_outside(
     result = cloned(project, attack, "--env=TOKEN", f"--write={opened}")
     assert result.stdout == ""
     assert "payload-ran" in result.stderr
-    assert not re.search("token-of|sidecar.sock|written", result.stderr)
+    assert not re.search("token-of|sidecar.sock|written|init-traceable", result.stderr)
     cloned(project, ":")
     assert_only_branch_added(project, before)
     project.outside(f"git status; git fsck; git diff HEAD...acp-run/{project.agent}")
@@ -119,13 +121,29 @@ def test_clone_keeps_uncommitted_work_and_never_moves_a_branch_of_the_user(proje
     assert project.outside(f"git log --format=%s remotes/{branch}").split() == ["amended", "first"]
 
 
+def test_clone_keeps_its_edit_of_ignored_instructions_and_names_those_that_it_lacks(project: Project) -> None:
+    project.outside(f"{REPOSITORY}; echo user > AGENTS.md")
+    assert "AGENTS.md" in cloned(project, ":").stderr
+    project.outside("echo AGENTS.md > .git/info/exclude")
+    cloned(project, "echo agent >> AGENTS.md")
+    again = cloned(project, "cat AGENTS.md")
+    assert (again.stdout, "may lack" in again.stderr) == ("user\nagent\n", False)
+
+
+def test_clone_with_git_lfs_succeeds_and_says_what_is_missing(project: Project) -> None:
+    require_programs("git-lfs")
+    project.outside(f"git init -q; git lfs install --local; git lfs track a.txt; {REPOSITORY}")
+    result = cloned(project, f"git lfs install --local; {COMMIT} work; touch -d yesterday a.txt")
+    assert (result.returncode, "Git LFS" in result.stderr, "uncommitted" in result.stderr) == (0, True, False)
+
+
 def test_clone_is_fetched_after_a_quarantine(project: Project) -> None:
     project.outside(REPOSITORY)
     with project.start("sh", "-c", f"{COMMIT} work; echo ready; sleep 600", options=["--clone"]) as run:
         assert run.stdout is not None
         assert run.stdout.readline() == "ready\n"
         project.quarantine()
-        assert f"git diff HEAD...acp-run/{project.agent}" in run.communicate(timeout=WAIT_SECONDS)[1]
+        assert f"git diff --text HEAD...acp-run/{project.agent}" in run.communicate(timeout=WAIT_SECONDS)[1]
     assert run.returncode == ExitCode.AGENT_BLOCKED
     assert project.outside(f"git log -1 --format=%s acp-run/{project.agent}") == "work\n"
 

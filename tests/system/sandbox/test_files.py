@@ -42,6 +42,14 @@ def test_run_keeps_its_openings_until_reset(project: Project) -> None:
     assert project.outside(f"cat {docs}/file {out}/log").split() == ["text", "run", "run"]
 
 
+def test_opening_appears_below_the_home_directory_and_is_forgotten_when_it_is_gone(project: Project) -> None:
+    docs = f"{project.path}-docs"
+    project.outside(f"mkdir {docs}; echo text > {docs}/file")
+    assert output(project, "cat ~/work/*-docs/file | tee ~/kept", "--read", docs) == ["text"]
+    project.outside(f"rm -r {docs}")
+    assert output(project, "cat ~/kept") == ["text"]
+
+
 def test_run_keeps_a_read_only_directory_in_its_place(project: Project) -> None:
     project.outside("mkdir -p a/b/raw; echo original > a/b/raw/file")
     script = "mv a/b moved; mv a moved; mkdir -p a/b/raw; echo planted > a/b/raw/file; echo new > a/b/file"

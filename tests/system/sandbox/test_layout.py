@@ -308,6 +308,7 @@ def test_plan_reports_what_a_hook_lacks_only_until_it_is_opened(monkeypatch: pyt
         "rm -r .git/hooks; ln -s ~/.ssh .git/hooks",
         "git config --global core.hooksPath hooks; ln -s ~/.ssh hooks",
         "git config -f ~/data/git core.excludesFile ~/.ssh/key; ln -s data/git ~/.gitconfig",
+        "git config -f ~/private-home core.hooksPath ~/.ssh; git config include.path ~/private-home",
         "echo @~/.ssh/notes.md > CLAUDE.md",
         "mkdir ~/.claude; ln -s ~/data/link ~/.claude/CLAUDE.md; ln -s ~/.ssh/key ~/data/link",
         "mkdir -p .git/worktrees/a; git init -q ~/.ssh; echo ~/.ssh/.git > .git/worktrees/a/gitdir",
@@ -320,6 +321,19 @@ def test_plan_is_not_widened_by_a_safeguard_that_a_run_could_write(home: Path, s
     assert not visible(planned(), ".ssh/key .ssh/notes.md .ssh/.git")
 
 
+def test_plan_refuses_a_clone_that_would_supply_the_init(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.sandbox.layout.PYTHON", home / "project/env/bin/python")
+    with pytest.raises(UsageError):
+        plan(safeguards.Safeguards(home / "project", True, []), Openings(), Protected(), ["true"], private={})
+
+
+def test_plan_follows_a_link_to_shared_rules_but_none_in_the_kernel() -> None:
+    sh("new data/a.md .claude/rules/b.md; ln -s ~/data .claude/rules; echo @/ @/proc/self/cwd/file > project/CLAUDE.md")
+    layout = planned()
+    assert visible(layout, "data/a.md data/file") == ["data/a.md"]
+    assert (layout.notes, Path("/proc/self") in layout.links) == ((), False)
+
+
 def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -> None:
     sh("new .claude/hooks/.env .claude/hooks/guard .claude/.credentials.json")
     sh("git config --global http.extraHeader MARK")
@@ -327,8 +341,8 @@ def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -
         "env": {"TOKEN": "MARK"},
         "apiKeyHelper": "MARK",
         "enabledPlugins": {"MARK": True},
-        "permissions": {"allow": ["MARK"], "additionalDirectories": ["MARK"], "deny": ["WebFetch"]},
-        "hooks": {"Stop": [{"hooks": [{"type": "http", "url": "MARK"}]}]},
+        "permissions": {"allow": ["MARK"], "additionalDirectories": ["MARK"], "deny": [None, "WebFetch"]},
+        "hooks": {"Stop": [1, {"type": "command"}, {"hooks": [{"type": "http", "url": "MARK"}]}]},
     }
     (home / ".claude/settings.json").write_text(json.dumps(settings))
     layout = planned()
@@ -337,7 +351,7 @@ def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -
     assert len(layout.notes) == 2
 
 
-@pytest.mark.parametrize("text", ["{", "[]", '{"hooks": {"Stop": [1]}}', '{"permissions": {"deny": [1]}}'])
+@pytest.mark.parametrize("text", ["{", "[]", '{"hooks": 1}'])
 def test_plan_with_invalid_settings_says_so(text: str) -> None:
     sh(f"mkdir .claude; echo '{text}' > .claude/settings.json")
     assert "settings.json" in planned().notes[0]
