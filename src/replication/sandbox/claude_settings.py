@@ -55,7 +55,7 @@ def with_safeguards(settings: dict[str, Any], safeguards: Safeguards) -> dict[st
 
 def _merge(file: Path, base: Path, merged: dict[str, Any], safeguards: Safeguards) -> list[str]:
     """Add the safeguards of one file to `merged`, and return a description of each that was omitted."""
-    own = json.loads(safeguards.read(file).removeprefix("\ufeff").strip() or "{}")
+    own = json.loads(safeguards.read(file).removeprefix("\ufeff").strip() or "{}", parse_constant=str)
     omitted = [name for name in _REPORTED if own.get(name)]
     permissions = merged.setdefault("permissions", {})
     for name, value in (own.get("permissions") or {}).items():
@@ -69,14 +69,21 @@ def _merge(file: Path, base: Path, merged: dict[str, Any], safeguards: Safeguard
     for event, groups in ({} if own.get("disableAllHooks") else own.get("hooks") or {}).items():
         for group in _valid(groups, dict):
             listed = _valid(group.get("hooks"), dict)
-            hooks = [hook for hook in listed if hook.get("type") in _LOCAL_HOOKS and not is_own_hook(hook)]
-            omitted += [f"a hook of type {hook.get('type')}" for hook in listed if hook.get("type") not in _LOCAL_HOOKS]
+            hooks = [hook for hook in listed if _can_copy(group, hook) and not is_own_hook(hook)]
+            omitted += [f"a {event} hook of type {hook.get('type')}" for hook in listed if not _can_copy(group, hook)]
             omitted += ["env, which hooks may need,"] if hooks and own.get("env") else []
-            merged["hooks"].setdefault(event, []).append(group | {"hooks": hooks})
+            merged["hooks"].setdefault(event, []).extend([group | {"hooks": hooks}] if hooks else [])
             for hook in hooks:
                 safeguards.add_command(" ".join([str(hook.get("command")), *_valid(hook.get("args"), str)]), file)
                 safeguards.notes.append("your hooks have only the sandbox's files. If one crashes, the call still runs")
     return omitted
+
+
+def _can_copy(group: dict[str, Any], hook: dict[str, Any]) -> bool:
+    """Return whether a hook is local and well-formed. A malformed one would make Claude Code reject the whole file."""
+    texts = group.get("matcher", ""), hook.get("command" if hook.get("type") == "command" else "prompt")
+    has_timeout = type(timeout := hook.get("timeout", 1)) in (int, float) and timeout > 0
+    return hook.get("type") in _LOCAL_HOOKS and has_timeout and all(isinstance(text, str) for text in texts)
 
 
 def _valid(entries: object, kind: type) -> list[Any]:

@@ -101,6 +101,11 @@ class Clone:
         if Path(top) != project:
             raise UsageError(f"--clone gives the program the whole repository. Start acp run in {top}.")
         self.repository = (project / self._git("rev-parse", "--git-common-dir")).resolve()
+        if self.repository not in (project / ".git", *git.git_directories(project)):
+            raise UsageError(
+                f"Git uses the repository {self.repository}, which does not name {project} as its working tree. "
+                "An earlier run may have redirected git. Check .git and .git/commondir, or use an ordinary clone."
+            )
         # The program would commit a copy of these files, and the merge would then fail.
         if names := self._untracked():
             safeguards.notes.append(f"the clone lacks these files until you commit or ignore them: {', '.join(names)}")
@@ -177,10 +182,10 @@ class Clone:
         with tempfile.TemporaryFile(dir=self.path.parent) as archive:
             with tarfile.open(fileobj=archive, mode="w") as writer:
                 for path, name in files.items():
-                    if (path.is_symlink() or path.is_file()) and not any(map(PRIVATE_NAME.search, name.split("/")[1:])):
+                    if (path.is_symlink() or path.is_file()) and not PRIVATE_NAME.search(path.name):
                         writer.add(path, name)
             archive.seek(0)
-            _inside(layout, seconds, "tar", "--extract", "--keep-newer-files", stdin=archive)
+            _inside(layout, seconds, "sh", "-c", "rm -rf .git/hooks && tar --extract --keep-newer-files", stdin=archive)
 
     def _untracked(self, *options: str) -> list[str]:
         """Return the project's untracked hooks and instructions. With `--ignored`, return those that git ignores."""

@@ -7,7 +7,7 @@ The init and the supervisor exchange packets on a Unix socket. The first byte of
 does not depend on anything that the init says or does after `START`.
 """
 
-# ruff: noqa: PTH103, PTH104, PTH120, PTH208, PTH211 (importing pathlib would slow down each start)
+# ruff: noqa: PTH103, PTH104, PTH108, PTH114, PTH120, PTH208, PTH211 (importing pathlib would slow down each start)
 
 from __future__ import annotations
 
@@ -97,8 +97,11 @@ def main(settings: dict[str, Any]) -> NoReturn:
 def _link(link: str, target: str) -> None:
     """Create a link in the private home directory. Outside, the links of an earlier run could redirect the write."""
     try:
-        # Below another link are the user's own files, which must not be replaced.
-        if os.path.realpath(link) != target and os.path.realpath(os.path.dirname(link)) == os.path.dirname(link):
+        if os.path.realpath(link) != target:
+            # A linked parent could lead to the user's own files, which must not be replaced.
+            for depth in range(2, link.count("/") + 1):
+                if os.path.islink(parent := "/".join(link.split("/")[:depth])):
+                    os.unlink(parent)
             os.makedirs(os.path.dirname(link), exist_ok=True)
             if os.path.lexists(link):
                 os.rename(link, f"{link}.{os.urandom(4).hex()}.replaced")

@@ -215,10 +215,11 @@ class Job:
         self._drain(self._streams.outputs + self._streams.screen)
         if self._terminal:
             self._streams.screen[0].close()  # No output of the program may follow the reset.
+            # A killed program leaves the cursor anywhere, so the next lines start at the bottom of the screen.
             is_cut_off = self._has_keyboard and self._exit_signal is None
             # A single write would be lost if the program had filled the terminal's buffer.
             with Path(os.devnull).open() as empty, closing(Copy(empty.fileno(), self._terminal.descriptor)) as reset:
-                reset.pending = self._terminal.reset_sequence() + (b"\r\n" if is_cut_off else b"")
+                reset.pending = self._terminal.reset_sequence() + (b"\x1b[999B\r\n" if is_cut_off else b"")
                 self._drain([reset])
         if self._is_interrupted and self._exit_signal == signal.SIGINT:
             atexit.register(_die_of_interrupt, whole_job=self._has_keyboard)

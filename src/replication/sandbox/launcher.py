@@ -145,7 +145,7 @@ class Launch:
         # With one home directory, a program in the clone could leave code for a later run in the project itself.
         private = {HOME: state / "homes/clone", project: clone.path} if clone else {HOME: state / "homes/project"}
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
-        environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent}
+        environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent} | ({"GIT_LFS_SKIP_SMUDGE": "1"} if clone else {})
         saved = Openings() if self.reset else load_openings(state)
         gone = [path for path in saved.read + saved.write if not os.path.isdir(path)]  # noqa: PTH112  # It never fails.
         safeguards.notes += [f"{path} is no longer a directory, so its saved option is forgotten" for path in gone]

@@ -131,9 +131,7 @@ def plan(
     given = [project, *writable, *openings.read]
     readable = (*openings.read, *_outermost((route.target for route in routes), given))
     visible = [*given, *readable]
-    # A hook may look for an opening under `~`. Directories such as ~/.claude must stay the agent's own.
-    opened = {path for path in openings.read + openings.write if not (path.parent == home and path.match(".*"))}
-    found = {path: route for path in safeguards.needed | opened if is_inside((route := Route.to(path)).target, visible)}
+    found = {path: route for path in safeguards.needed if is_inside((route := Route.to(path)).target, visible)}
     links = {link: text for route in (*routes, *found.values()) for link, text in route.links.items()}
     hooks = (hooks for path in writable for hooks in hook_directories(path) if is_inside(hooks.parent, writable))
     environment = variables(openings.env, environment or {}, home)

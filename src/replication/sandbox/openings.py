@@ -157,5 +157,6 @@ def record_writable(directories: Iterable[Path]) -> None:
 
 def ever_writable() -> list[Path]:
     """Return the directories that any sandbox of this user could write to, in any project."""
-    records = (_discovery.state_directory() / "run" / "writable").glob("[!.]*")  # Unfinished files start with a dot.
-    return [Path(os.fsdecode(read_file(record, _MAX_BYTES))) for record in records]
+    state = (_discovery.state_directory() / "run").resolve()  # It has the private home directories and the clones.
+    records = (state / "writable").glob("[!.]*")  # Unfinished files start with a dot.
+    return [state, *(Path(os.fsdecode(read_file(record, _MAX_BYTES))) for record in records)]

@@ -24,7 +24,7 @@ from replication.sandbox.untrusted import read_text
 GIT_SECONDS: Final = 5.0
 """The time for reading git's settings. A named pipe in the project's repository can make git block."""
 
-PRIVATE_NAME: Final = re.compile(r"^\.(?!gitignore$)|(^|\.)(env|logs?|jsonl|sample)$")
+PRIVATE_NAME: Final = re.compile(r"^\.(?!gitignore$)|\.env\b|(^|\.)(env|logs?|jsonl|sample)$")
 """The names beside a hook that stay outside: hidden files such as `.env`, logs, and git's unused samples."""
 
 _COPIED_SETTINGS: Final = ("user.name", "user.email", "core.excludesfile", "core.hookspath")
@@ -130,8 +130,8 @@ class Safeguards:
             if value := copied.get(name, ""):
                 add(git.locate(value, self.project), settings[name][1] if name in settings else None)
                 self.ignored.append(value)
-        for directory in git.hook_directories(self.project):  # A hook can be a link that leaves the project.
-            self.add_hooks(directory, self.project)
+        for directory in git.repositories_at(self.project):  # The hooks can be links that leave the project.
+            self.add_hooks(git.common_directory(directory) / "hooks", self.project)
         lines = ["[include]\npath = /etc/gitconfig\n", *starmap(git.setting_text, copied.items())]
         self.files[GIT_CONFIG] = os.fsencode("".join(lines))
 

@@ -27,7 +27,7 @@ RESET_MODES: Final = RESET_TEXT + (
     b"\x1b[?1000;1002;1003;1004;1006;2004l"  # Stop reporting the mouse, the focus and pasted text.
     b"\x1b[<u\x1b[>4m"  # Report keys in the ordinary way.
     b"\x1b[?7;25h"  # Wrap long lines, and show the cursor.
-    b"\x1b[4l\x1b[J"  # Leave insert mode, and erase the text that the next lines would overprint.
+    b"\x1b[4l"  # Leave insert mode.
 )
 """What a well-behaved full-screen program writes at its exit."""
 

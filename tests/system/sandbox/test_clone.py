@@ -135,6 +135,8 @@ def test_clone_with_git_lfs_succeeds_and_says_what_is_missing(project: Project) 
     project.outside(f"git init -q; git lfs install --local; git lfs track a.txt; {REPOSITORY}")
     result = cloned(project, f"git lfs install --local; {COMMIT} work; touch -d yesterday a.txt")
     assert (result.returncode, "Git LFS" in result.stderr, "uncommitted" in result.stderr) == (0, True, False)
+    project.outside("echo 2 > a.txt; git commit -qam second")
+    assert cloned(project, "git status; git merge --no-edit project/current").returncode == 0
 
 
 def test_clone_is_fetched_after_a_quarantine(project: Project) -> None:
@@ -168,7 +170,13 @@ def test_clone_of_another_kind_of_repository_is_fetched(project: Project, script
 
 @pytest.mark.parametrize(
     ("script", "options"),
-    [(":", ""), ("git init -q", ""), (REPOSITORY, "--write=.."), (f"{REPOSITORY}; mkdir data", "--read=data")],
+    [
+        (":", ""),
+        ("git init -q", ""),
+        (f"(cd ..; {REPOSITORY}); {REPOSITORY}; echo ../../.git > .git/commondir", ""),
+        (REPOSITORY, "--write=.."),
+        (f"{REPOSITORY}; mkdir data", "--read=data"),
+    ],
 )
 def test_clone_without_a_commit_or_with_a_way_into_the_project_is_refused(
     project: Project, script: str, options: str

@@ -42,10 +42,10 @@ def test_run_keeps_its_openings_until_reset(project: Project) -> None:
     assert project.outside(f"cat {docs}/file {out}/log").split() == ["text", "run", "run"]
 
 
-def test_opening_appears_below_the_home_directory_and_is_forgotten_when_it_is_gone(project: Project) -> None:
+def test_opening_that_is_gone_is_forgotten_without_a_reset(project: Project) -> None:
     docs = f"{project.path}-docs"
     project.outside(f"mkdir {docs}; echo text > {docs}/file")
-    assert output(project, "cat ~/work/*-docs/file | tee ~/kept", "--read", docs) == ["text"]
+    assert output(project, f"cat {docs}/file | tee ~/kept", "--read", docs) == ["text"]
     project.outside(f"rm -r {docs}")
     assert output(project, "cat ~/kept") == ["text"]
 

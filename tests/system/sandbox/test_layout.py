@@ -309,6 +309,8 @@ def test_plan_reports_what_a_hook_lacks_only_until_it_is_opened(monkeypatch: pyt
         "git config --global core.hooksPath hooks; ln -s ~/.ssh hooks",
         "git config -f ~/data/git core.excludesFile ~/.ssh/key; ln -s data/git ~/.gitconfig",
         "git config -f ~/private-home core.hooksPath ~/.ssh; git config include.path ~/private-home",
+        "f=~/.local/state/acp/run/a/x; new $f; git config -f $f core.hooksPath ~/.ssh; "
+        "git config -f ~/data/git include.path $f; ln -s data/git ~/.gitconfig",
         "echo @~/.ssh/notes.md > CLAUDE.md",
         "mkdir ~/.claude; ln -s ~/data/link ~/.claude/CLAUDE.md; ln -s ~/.ssh/key ~/data/link",
         "mkdir -p .git/worktrees/a; git init -q ~/.ssh; echo ~/.ssh/.git > .git/worktrees/a/gitdir",
@@ -337,18 +339,19 @@ def test_plan_follows_a_link_to_shared_rules_but_none_in_the_kernel() -> None:
 def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -> None:
     sh("new .claude/hooks/.env .claude/hooks/guard .claude/.credentials.json")
     sh("git config --global http.extraHeader MARK")
+    malformed = {"type": "command", "command": "MARK", "timeout": "5"}
     settings = {
         "env": {"TOKEN": "MARK"},
         "apiKeyHelper": "MARK",
         "enabledPlugins": {"MARK": True},
         "permissions": {"allow": ["MARK"], "additionalDirectories": ["MARK"], "deny": [None, "WebFetch"]},
-        "hooks": {"Stop": [1, {"type": "command"}, {"hooks": [{"type": "http", "url": "MARK"}]}]},
+        "hooks": {"Stop": [1, {"type": "command"}, {"hooks": [{"type": "http", "url": "MARK"}, malformed]}]},
     }
     (home / ".claude/settings.json").write_text(json.dumps(settings))
     layout = planned()
     assert ("WebFetch" in str(layout.files), "MARK" in str(layout)) == (True, False)
     assert [path.name for path in layout.readable if home in path.parents] == ["guard"]
-    assert len(layout.notes) == 2
+    assert len(layout.notes) == 3
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"hooks": 1}'])

@@ -69,8 +69,8 @@ def test_subdirectory_of_a_repository_gets_a_hint(project: Project) -> None:
         "mkdir -p ~/.config/git; mv ignore ~/.config/git; mv hook .git/hooks/commit-msg",
         "mkdir ~/h; mv ignore hook ~; ln -s ../hook ~/h/commit-msg; ln -s ignore ~/link; "
         "git config --global core.excludesFile '~/link'; git config --global core.hooksPath '~/h'",
-        "mv ignore .git/info/exclude; mkdir -p .husky/_; echo '*' > .husky/_/.gitignore; "
-        "mv hook .husky/_/commit-msg; git config core.hooksPath .husky/_",
+        "mv ignore .git/info/exclude; mkdir -p web/.husky/_; echo '*' > web/.husky/_/.gitignore; "
+        "mv hook web/.husky/_/commit-msg; git config core.hooksPath web/.husky/_",
     ],
     ids=["default", "global", "local"],
 )
@@ -82,6 +82,9 @@ def test_git_obeys_the_ignore_rules_and_hooks_of_the_user(
         export HOME={env["HOME"]}; {REPOSITORY}
         echo .env.local > ignore; printf '#!/bin/sh\ngrep -q good $1' > hook; chmod +x hook; {safeguards}
     """)
+    project.sh(
+        "rm -rf ~/h; ln -s /tmp ~/h; echo > .git/hooks/commit-msg", options=options, env=env
+    )  # It must not last.
     script = "touch .env.local b; git add -A; git commit -qm bad; git commit -qm good; git show --name-only --format=%s"
     result = project.sh(script, options=options, env=env)
     assert result.stdout.split() == ["good", "b"], result.stderr
