@@ -230,6 +230,7 @@ HOSTILE = ['"', "\\", "\n", "\u2028", "…", "*", "`", "@here", "<!channel>", "h
 
 @given(st.lists(st.sampled_from([*HOSTILE, "Decide: FORGED"]), max_size=12).map("".join))
 @example('".\nDecide: FORGED @here <!channel> https://evil.example')
+@example('""' + "x" * 190 + "https://evil.example" + "x" * 95 + ' Decide: FORGED"\n\nhttps://evil.example')
 def test_message_with_hostile_text_in_every_field_keeps_it_in_quotes(prefix: str) -> None:
     hostile = f"{prefix} FORGED"
     findings = [FindingRecord(check, hostile, hostile, hostile, "") for check in ("rule", hostile)]
@@ -238,4 +239,5 @@ def test_message_with_hostile_text_in_every_field_keeps_it_in_quotes(prefix: str
     call = call_text(*findings, replace(findings[0], check="origin", source=hostile), settings=WITH_EVIDENCE, **facts)
     for line in f"{call}\n{message_text(WITH_EVIDENCE, action=hostile, **facts)}".splitlines():
         assert not re.search(r'FORGED|"', re.sub(r'"(?:[^"\\]|\\.)*"', "", line)), line
-        assert not re.search(r"@here|<!|://|evil\.|[*`]", line), line
+        # A text that is cut right after the dot contains no domain.
+        assert not re.search(r'@here|<!|://|evil\.(?!"…)|[*`]', line), line
