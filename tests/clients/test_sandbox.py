@@ -217,7 +217,10 @@ def hook_settings(command: str, **others: object) -> str:
 @pytest.mark.parametrize("variant", ["project", "clone", "server-settings", "own-settings"])
 def test_claude_obeys_the_safeguards_of_the_user_and_knows_of_the_sandbox(claude: Workspace, variant: str) -> None:
     agent = claude.agent
-    permissions = {"deny": ["Bash(touch:*)", "Read(~/work/*/a.txt)"]}
+    permissions = {
+        "deny": ["Bash(touch:*)", f"Read(~/{claude.path.relative_to(claude.lab.machine.home)}/a.txt)"],
+        "ask": ["Bash(mkfifo:*)"],
+    }
     user = hook_settings("sh ~/.claude/guard.sh", permissions=permissions, env={"TOKEN": "token"})
     claude.project.outside(f"""
         mkdir -p ~/.claude/hooks ~/.claude/rules .claude
@@ -235,7 +238,7 @@ def test_claude_obeys_the_safeguards_of_the_user_and_knows_of_the_sandbox(claude
 
     def script() -> Script:
         assert json.loads((yield agent.shell("cat ~/count; echo $TOKEN"))) == ["x"]
-        for command in "touch made-1", "mkdir made-by-user", "mkdir made-by-team", "mkdir made-freely":
+        for command in "touch made-1", "mkfifo made-2", "mkdir made-by-user", "mkdir made-by-team", "mkdir made-freely":
             yield agent.shell(command)
         assert json.loads((yield agent.shell("echo made-*"))) == ["made-freely"]
         for name in "a.txt", "b.txt":

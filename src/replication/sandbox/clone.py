@@ -42,6 +42,7 @@ _SETTINGS: Final = (
     # Git checks a pack as a whole, so a rejected fetch leaves no usable object behind.
     *("-c", "fetch.fsckObjects=true", "-c", "fetch.unpackLimit=1", "-c", "fetch.writeCommitGraph=false"),
 )
+"""The options of git on both sides. They turn off hooks and maintenance, so a transfer has no side effects."""
 
 _ADVICE: Final = "Never run git there outside the sandbox. The agent's next run with --clone continues there."
 
@@ -106,7 +107,7 @@ class Clone:
                 f"Git uses the repository {self.repository}, which does not name {project} as its working tree. "
                 "An earlier run may have redirected git. Check .git and .git/commondir, or use an ordinary clone."
             )
-        # The program would commit a copy of these files, and the merge would then fail.
+        # These files are not copied, because the program would commit them, and the user's merge would then fail.
         if names := self._untracked():
             safeguards.notes.append(f"the clone lacks these files until you commit or ignore them: {', '.join(names)}")
         # Git finds the user's ignore file at its real path. The rest of the home directory is not mounted.
@@ -142,6 +143,7 @@ class Clone:
 
     def deliver(self) -> bool:
         """Fetch the clone's current commit, say how to review it, and return whether the fetch succeeded."""
+        # The clone has the project's path, so this mounts the clone read-only.
         layout = replace(self._layout, readable=(*self._layout.readable, self._project))
         try:
             self._fetch(layout)
@@ -223,6 +225,7 @@ class Clone:
 
 
 def _inside(layout: Layout, seconds: float, *command: str, **options: Any) -> str:
+    """Run a command in a sandbox with the clone, and return its output. Zero `seconds` means no time limit."""
     with _sandboxed(layout, *command) as call:
         return git.output_of(call.argv, seconds, pass_fds=call.descriptors, **options)
 

@@ -147,7 +147,9 @@ class Launch:
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
         environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent} | ({"GIT_LFS_SKIP_SMUDGE": "1"} if clone else {})
         saved = Openings() if self.reset else load_openings(state)
-        gone = [path for path in saved.read + saved.write if not os.path.isdir(path)]  # noqa: PTH112  # It never fails.
+        # In a writable directory, --read is a restriction, which must not end because its directory is missing.
+        added = [path for path in saved.read + saved.write if not is_inside(path.parent, [project, *saved.write])]
+        gone = [path for path in added if not os.path.isdir(path)]  # noqa: PTH112  # It never fails.
         safeguards.notes += [f"{path} is no longer a directory, so its saved option is forgotten" for path in gone]
         openings = saved.merged(self.openings, gone)
         if preset is not None:

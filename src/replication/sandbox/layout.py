@@ -165,7 +165,7 @@ def _resolve(path: Path, untrusted: Collection[Path]) -> Path:
     if not os.access(path, os.F_OK) or not route.target.is_dir():
         raise UsageError(
             f"{shown(path)} is not a directory. Correct the path. "
-            "To give the program one file, copy it into a directory."
+            f"To give the program one file, copy it into a directory. {IF_SAVED}"
         )
     if route.is_steered_from(untrusted):
         raise UsageError(

@@ -25,7 +25,7 @@ GIT_SECONDS: Final = 5.0
 """The time for reading git's settings. A named pipe in the project's repository can make git block."""
 
 PRIVATE_NAME: Final = re.compile(r"^\.(?!gitignore$)|\.env\b|(^|\.)(env|logs?|jsonl|sample)$")
-"""The names beside a hook that stay outside: hidden files such as `.env`, logs, and git's unused samples."""
+"""Matches the files in a hook directory that no sandbox gets: hidden files such as `.env`, logs and git's samples."""
 
 _COPIED_SETTINGS: Final = ("user.name", "user.email", "core.excludesfile", "core.hookspath")
 

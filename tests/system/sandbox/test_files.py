@@ -55,6 +55,8 @@ def test_run_keeps_a_read_only_directory_in_its_place(project: Project) -> None:
     script = "mv a/b moved; mv a moved; mkdir -p a/b/raw; echo planted > a/b/raw/file; echo new > a/b/file"
     output(project, script, "--read", "a/b/raw")
     assert project.outside("cat a/b/raw/file a/b/file").split() == ["original", "new"]
+    project.outside("rm -r a")
+    assert project.sh("mkdir -p a/b/raw").returncode != 0, "a missing directory must not lift its restriction"
 
 
 def test_run_keeps_the_private_home_of_one_project_and_nothing_else(lab: Lab, project: Project) -> None:

@@ -336,6 +336,20 @@ def test_plan_follows_a_link_to_shared_rules_but_none_in_the_kernel() -> None:
     assert (layout.notes, Path("/proc/self") in layout.links) == ((), False)
 
 
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("git config --global commit.gpgSign true", "commit.gpgsign"),
+        ("""echo '{"sandbox": {"enabled": true}}' > .claude/settings.json""", "sandbox in"),
+        ("echo {} > data/file; mkdir project/.claude; ln -s ~/data/file project/.claude/settings.json", "data/file"),
+    ],
+)
+def test_plan_names_a_safeguard_that_does_not_apply(script: str, expected: str) -> None:
+    sh(f"mkdir .claude; {script}")
+    (note,) = planned().notes
+    assert expected in note
+
+
 def test_plan_copies_no_credential_or_permission_from_the_settings(home: Path) -> None:
     sh("new .claude/hooks/.env .claude/hooks/guard .claude/.credentials.json")
     sh("git config --global http.extraHeader MARK")

@@ -68,6 +68,15 @@ def test_published_port_is_only_on_loopback_and_a_quarantine_closes_both_directi
     until(lambda: not service.connections)
 
 
-@pytest.mark.parametrize("options", ["--publish=3128", "--port=80", "--port=70000", "--port=7201 --publish=7201"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--publish=3128",
+        "--port=80",
+        "--port=70000",
+        "--port=7201 --publish=7201",
+        pytest.param(" ".join(f"--port={7300 + n}" for n in range(65)), id="too-many"),
+    ],
+)
 def test_port_that_cannot_be_forwarded_is_refused(project: Project, options: str) -> None:
     assert project.run("true", options=options.split()).returncode == ExitCode.USAGE

@@ -233,21 +233,24 @@ def test_notice_rings_the_bell_and_waits_while_a_full_screen_program_runs(shell:
 
 
 @pytest.mark.parametrize("redirection", ["", "</dev/null"])
-@pytest.mark.parametrize("ending", [r"\033]0;", r"\033Pq\033", r"\033[8m\033(0\033[?1049h\033[1;2r"])
+@pytest.mark.parametrize(
+    "ending", [r"\033]0;", r"\033Pq\033", r"\033[8m\033(0\033[?1049h\033[1;2r", r"\033[?1049h\033[H"]
+)
 def test_list_on_exit_is_readable_whatever_the_program_wrote_last(
     project: Project, ending: str, redirection: str
 ) -> None:
     require_programs("tmux")
     command = shlex.join(project.command("sh", "-c", f"touch Makefile; printf '{ending}'"))
-    script = shlex.quote(rf"{command} {redirection}; printf '\033\\\n\nEND'; sleep 600")
+    script = shlex.quote(rf"seq 10; echo EARLIER; {command} {redirection}; printf '\033\\\n\nEND'; sleep 600")
     tmux = f"tmux -S {project.path}.tmux"
-    project.outside(f"{tmux} new-session -d {script}")
+    project.outside(f"{tmux} new-session -d -x 300 {script}")
     try:
         until(lambda: "END" in project.outside(f"{tmux} capture-pane -p"))
         screen = project.outside(f"{tmux} capture-pane -pe")
     finally:
         project.outside(f"{tmux} kill-server")
     assert "Makefile" in screen
+    assert "EARLIER" in screen
     assert screen.replace("\n", "").isprintable()
 
 

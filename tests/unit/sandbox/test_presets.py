@@ -38,6 +38,14 @@ def test_preset_other_program_gets_no_key(command: list[str]) -> None:
     assert preset_of(*command) is None
 
 
+@pytest.mark.parametrize("program", ["codex", "gemini"])
+def test_preset_other_coding_agent_reports_its_missing_settings(program: str) -> None:
+    (Path.home() / f".{program}").mkdir()
+    safeguards = Safeguards(Path.home() / "project", False, [])
+    preset_for([program], SIDECAR, safeguards)
+    assert f"~/.{program}" in safeguards.notes[0]
+
+
 def test_preset_keeps_the_managed_settings_of_the_host(managed: Path) -> None:
     (managed / "managed-settings.d").mkdir()
     installed = {managed / "managed-settings.json": b"{}", managed / "managed-settings.d/rules.json": b"{ }"}
