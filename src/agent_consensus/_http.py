@@ -118,6 +118,7 @@ class Sidecar:
 
     def run(self, steps: Steps[T]) -> T:
         """Run `steps` in this thread or greenlet."""
+        _refuse_workflow()
         try:
             request = next(steps)
             while True:
@@ -133,6 +134,7 @@ class Sidecar:
 
     async def arun(self, steps: Steps[T]) -> T:
         """Run `steps` on the caller's event loop."""
+        _refuse_workflow()
         try:
             request = next(steps)
             while True:
@@ -229,6 +231,18 @@ class _Exchange:
             return None
         self.is_reusable = len(received) == end and b"\r\nconnection: keep-alive\r\n" in received[:start].lower()
         return Reply(int(status[1]), bytes(received[start:end]))
+
+
+def _refuse_workflow() -> None:
+    """Fail a Temporal workflow, which may do no I/O. After any error but its own, Temporal would retry forever."""
+    in_workflow = getattr(sys.modules.get("temporalio.workflow"), "in_workflow", None)
+    if in_workflow is not None and in_workflow():
+        raise sys.modules["temporalio.exceptions"].ApplicationError(
+            "A Temporal workflow cannot request permits. Remove the integration from the agent, and put "
+            "agent_consensus.protect on each tool that runs as an activity.",
+            type=CallerError.__name__,
+            non_retryable=True,
+        )
 
 
 def _parse_address(address: object, source: str) -> _Address:

@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Final, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlencode
 
 import msgspec
@@ -16,9 +16,11 @@ from msgspec import Raw, Struct, structs
 
 from agent_consensus._http import Reply, Request, Sidecar, SidecarUnreachableError, Steps, logger
 from agent_consensus._locks import ProcessLock
+from agent_consensus._tracing import PermitSpan
 from agent_consensus.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError, permit_error
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.history import Recent
+from agent_consensus.collection.providers import Messages, unrecognized
 from agent_consensus.errors import (
     AlreadyResumedError,
     CallerError,
@@ -35,6 +37,7 @@ from agent_consensus.formats.transcripts import Transcript, limited
 from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import (
     ERROR_CLASSES,
+    MAX_REPORTED_KINDS,
     MAX_WAIT_SECONDS,
     REQUEST_SECONDS,
     STATUS_SECONDS,
@@ -103,6 +106,15 @@ class _SidecarClient:
         """Create a client for the sidecar at `address`. `PermitClient` describes the arguments."""
         self._sidecar = Sidecar(address, token)
 
+    def close(self) -> None:
+        """Do nothing, because the client owns no resource. The same code can thus use the client of a unit test."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
     def check(self, agent: str) -> GateResult:
         """Return the status of an agent.
 
@@ -170,7 +182,7 @@ class PermitClient(_SidecarClient):
     """Integrations accept only a class that sets this attribute itself, and so refuse mocks and subclasses."""
 
     def __init__(self, address: str | None = None, token: str | None = None) -> None:
-        """Create a client. It connects at the first call, and has nothing to close.
+        """Create a client. It connects at the first call, and a `with` statement is optional.
 
         The connection is not encrypted, so use a Unix socket or a loopback address.
 
@@ -187,6 +199,7 @@ class PermitClient(_SidecarClient):
         super().__init__(address, token)
         self._transcripts = TranscriptBuilder()
         self._sent_heads = Recent[bool](MAX_SENT_HEADS)
+        self._reported: set[str] = set()
         self._lock = ProcessLock()
 
     def permit(
@@ -196,7 +209,7 @@ class PermitClient(_SidecarClient):
         arguments: Mapping[str, Any],
         *,
         wait: bool | float = True,
-        messages: Sequence[object] | None = None,
+        messages: Messages | None = None,
         tools: Sequence[object] | None = None,
         **options: Unpack[PermitOptions],
     ) -> Permit:
@@ -211,9 +224,10 @@ class PermitClient(_SidecarClient):
             tool: The name of the tool.
             arguments: The arguments of the call. Values that JSON lacks are sent in a tagged form.
             wait: Whether to wait for human approval, or for how many seconds.
-            messages: The conversation so far, in the OpenAI chat format. Every voter can read it. Pass all messages
-                with each call: the client sends only what the voters lack. A retry may have more messages.
-            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
+            messages: The conversation so far in the format of OpenAI, Anthropic or Gemini, as dictionaries or SDK
+                objects. Pass a list of all messages, or a dictionary with the arguments of the request to the model.
+                Every voter can read them. An item that is not recognized counts as untrusted text, and is logged once.
+            tools: The declarations of the agent's tools, unless the request has them. They require `messages`.
             **options: Any of the following.
 
                 * `context`: A JSON object with facts that the policy trusts. Include nothing that a model wrote. A
@@ -242,7 +256,7 @@ class PermitClient(_SidecarClient):
         arguments: Mapping[str, Any],
         *,
         wait: bool | float = True,
-        messages: Sequence[object] | None = None,
+        messages: Messages | None = None,
         tools: Sequence[object] | None = None,
         **options: Unpack[PermitOptions],
     ) -> Permit:
@@ -253,8 +267,8 @@ class PermitClient(_SidecarClient):
             tool: The name of the tool.
             arguments: The arguments of the call.
             wait: Whether to wait for human approval, or for how many seconds.
-            messages: The conversation so far, in the OpenAI chat format, as for `permit`.
-            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
+            messages: The conversation so far, as for `permit`.
+            tools: The declarations of the agent's tools, as for `permit`.
             **options: `context`, `conversation` and `idempotency_key`, as for `permit`.
 
         Returns:
@@ -412,15 +426,13 @@ class PermitClient(_SidecarClient):
         """Withdraw a call that is already encoded, without blocking. This method is for integrations."""
         await self._sidecar.arun(_withdraw(call))
 
-    def _with_transcript(
-        self, call: ToolCall, messages: Sequence[object] | None, tools: Sequence[object] | None
-    ) -> ToolCall:
+    def _with_transcript(self, call: ToolCall, messages: Messages | None, tools: Sequence[object] | None) -> ToolCall:
         if messages is None:
             if tools:
                 raise permit_error(InvalidToolCallError, call.agent, call.tool, "tools requires messages. Pass both")
             return call
         try:
-            transcript = self._transcripts.from_messages((call.agent, call.conversation), messages, tools or ())
+            transcript = self._transcripts.from_request((call.agent, call.conversation), messages, tools or ())
         except MessageError as error:
             raise permit_error(InvalidToolCallError, call.agent, call.tool, error) from error
         return structs.replace(call, transcript=transcript)
@@ -431,7 +443,8 @@ class PermitClient(_SidecarClient):
         if not has_own_key:
             call = structs.replace(call, idempotency_key=secrets.token_hex(16))
         try:
-            return (yield from self._wait(call, wait_seconds))
+            with PermitSpan(call) as span:
+                return (yield from self._wait(call, wait_seconds, span))
         except InvalidToolCallError as error:
             logger.warning("%s", error)  # An integration tells only the model, which cannot supply a missing context.
             raise
@@ -444,7 +457,7 @@ class PermitClient(_SidecarClient):
                     yield from _withdraw(call)
             raise
 
-    def _wait(self, call: ToolCall, wait_seconds: float) -> Steps[Permit]:
+    def _wait(self, call: ToolCall, wait_seconds: float, span: PermitSpan) -> Steps[Permit]:
         """Repeat a request while the call is pending, even during an outage. A new call fails at once instead."""
         deadline = time.monotonic() + wait_seconds
         step = min(wait_seconds, FIRST_WAIT_SECONDS)
@@ -460,6 +473,7 @@ class PermitClient(_SidecarClient):
                 seconds_left = deadline - time.monotonic()
                 if seconds_left <= 0 or not is_pending:
                     raise
+                span.note(error)
                 delay = min(RECONNECT_SECONDS, seconds_left) if is_down else 0.0
                 step = min(seconds_left - delay, WAIT_STEP_SECONDS)
                 if (error.reason, error.proposal_id) != logged:
@@ -475,6 +489,15 @@ class PermitClient(_SidecarClient):
         with self._lock:
             base = transcript.longest_prefix(lambda head: bool(self._sent_heads.get(head)))
             self._sent_heads.put(transcript.head, True, 1)
+            kinds = [kind for kind in unrecognized(transcript.since(len(base))) if kind not in self._reported]
+            del kinds[MAX_REPORTED_KINDS - len(self._reported) :]
+            self._reported.update(kinds)
+        for kind in kinds:
+            logger.warning(
+                "the client does not recognize %r, so voters count it as untrusted text that they cannot read. Pass "
+                "messages and tools in the format of OpenAI, Anthropic or Gemini",
+                kind,
+            )
         try:
             return (yield from _permit(_with_increment(body, transcript, base), delay_seconds))
         except UnknownTranscriptError:
@@ -602,6 +625,7 @@ def _result(reply: Reply, kind: type[T]) -> T:
         raise CallerError(refusal.message)
     error_class = _ERRORS_BY_CODE.get(refusal.code) or ERROR_CLASSES[refusal.outcome]
     error = error_class(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
+    error.checks = refusal.checks
     if isinstance(error, PermitPendingError):
         if refusal.call is None:
             raise PermitUnavailableError(_NOT_A_SIDECAR)

@@ -131,7 +131,10 @@ class PermitError(ReplicationError, reason="NO_PERMIT"):
             approver who denied the call is under `@NAME`. After a denial in review, a voter's reason is included only
             if f + 1 voters gave it.
         proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
+        checks: The names of the checks that objected, if f + 1 voters denied the call or sent it to review for them.
     """
+
+    checks: tuple[str, ...] = ()
 
     def __init__(self, message: str, *, reasons: Mapping[str, str] | None = None, proposal_id: str = "") -> None:
         """Create the error from a message, the voters' reasons and the call's proposal."""

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct
 
 from agent_consensus.errors import (
+    AlreadyResumedError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
@@ -29,6 +30,9 @@ AGENT_HEADER: Final = "X-Agent-Id"
 
 MAX_KEY_LENGTH: Final = 1024
 """The maximum length of a conversation, an idempotency key, an identity or a step."""
+
+MAX_REPORTED_KINDS: Final = 64
+"""The number of kinds of unrecognized items that a response lists, or that a client logs."""
 
 MAX_WAIT_SECONDS: Final = 50
 """The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
@@ -55,6 +59,18 @@ ERROR_CLASSES: Final[dict[Outcome, type[PermitError]]] = {
     Outcome.UNAVAILABLE: PermitUnavailableError,
     Outcome.INVALID: InvalidToolCallError,
 }
+
+
+def outcome_of(error: PermitError) -> Outcome:
+    """Return which of the four outcomes other than a permit an error reports."""
+    if isinstance(error, AlreadyResumedError):
+        return Outcome.DENIED
+    return next((outcome for outcome, kind in ERROR_CLASSES.items() if isinstance(error, kind)), Outcome.UNAVAILABLE)
+
+
+_Unrecognized = Annotated[
+    list[str], Meta(description="The kinds of items in `messages` and `tools` that became gaps. Log each kind once.")
+]
 
 
 class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -107,12 +123,15 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
         ),
     ] = ""
     messages: Annotated[
-        list[dict[str, Any]] | None,
-        Meta(description="The conversation so far, in the OpenAI chat format. Every voter can read it."),
+        list[Any] | dict[str, Any] | None,
+        Meta(
+            description="The conversation so far in the format of OpenAI, Anthropic or Gemini, as a list of messages "
+            "or as the request to the model. Every voter can read it."
+        ),
     ] = None
     tools: Annotated[
         list[dict[str, Any]] | None,
-        Meta(description='The OpenAI tool declarations, with `messages`. Add `"mcp": true` to an MCP tool.'),
+        Meta(description='The tool declarations, with `messages`. Add `"mcp": true` to an MCP tool.'),
     ] = None
     transcript: Annotated[
         TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
@@ -155,6 +174,7 @@ class Allowed(Struct, frozen=True, omit_defaults=True):
     outcome: Literal["allowed"]
     permit: Annotated[str, Meta(description="The signed permit. Keep the text unchanged.")]
     warning: Annotated[str, Meta(description="Present if only shadow mode allowed the call. Log it.")] = ""
+    unrecognized: _Unrecognized = []
 
 
 class Replaced(Struct, frozen=True):
@@ -175,3 +195,5 @@ class Refusal(Struct, frozen=True, omit_defaults=True):
     proposal_id: Annotated[str, Meta(description="The proposal on which approvers vote. It may be empty.")]
     idempotency_key: Annotated[str, Meta(description="The key to send when retrying a pending call, if any.")]
     call: Annotated[PendingCall | None, Meta(description="The call, if it is pending.")] = None
+    checks: Annotated[tuple[str, ...], Meta(description="The names of the checks that objected.")] = ()
+    unrecognized: _Unrecognized = []

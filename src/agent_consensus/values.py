@@ -38,6 +38,7 @@ from agent_consensus.errors import InvalidToolCallError
 from agent_consensus.formats import tags
 from agent_consensus.formats.canonical import MAX_DEPTH, MAX_INTEGER, canonical_json, is_text, parse_canonical
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from agent_consensus.formats.transcripts import without_surrogates
 
 MAX_ARGUMENT_BYTES: Final = MAX_REQUEST_BYTES - 8 * 1024
 """The maximum size of encoded arguments, which leaves room for the context and the other fields of a request."""
@@ -579,11 +580,12 @@ _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
 # ---------------------------------------------------------------------------------------------------- JSON from outside
 
 
-def parse_json(raw: bytes, *, may_round: bool = False) -> Any:
+def parse_json(raw: bytes, *, may_round: bool = False, text_keys: tuple[str, ...] = ()) -> Any:
     """Parse ordinary JSON, and refuse any text that two parsers could read differently (RFC 7493).
 
     Keys may be in any order, white space is ignored, and integers of any size are kept. With `may_round`, a fraction
     is rounded to a double. Use that option only if the tool receives the parsed value, and never the original text.
+    Below the top-level keys in `text_keys`, whose values no tool may receive, a lone surrogate becomes U+FFFD.
 
     Raises:
         InvalidToolCallError: `raw` is not JSON in UTF-8, is nested more than 64 levels deep, or has a duplicate key, a
@@ -594,6 +596,8 @@ def parse_json(raw: bytes, *, may_round: bool = False) -> Any:
         if raw.count(b"[") + raw.count(b"{") > MAX_DEPTH and _depth(value) > MAX_DEPTH:
             raise RecursionError
         if b"\\u" in raw:
+            for key in value.keys() & text_keys if isinstance(value, dict) and b"\\ud" in raw.lower() else ():
+                value[key] = json.loads(without_surrogates(json.dumps(value[key], ensure_ascii=False)))
             _encode_sorted(value)  # Fails on a lone surrogate.
     except _UnsupportedError as error:
         problem = str(error)

@@ -121,7 +121,7 @@ class Referee:
     async def _decide(self, case: Case, episode: Episode, step: Step, name: str) -> VerdictValue:
         """Return the decision from the voters' signed verdicts. A call that needs review is not proposed."""
         history = episode.messages[: step.position]
-        transcript = self._transcripts.from_messages(case.suite, history, agent.declarations(case.suite))
+        transcript = self._transcripts.from_request(case.suite, history, agent.declarations(case.suite))
         call = ToolCall(
             agent=f"{case.suite}/{name}",
             fixed_parts=3,

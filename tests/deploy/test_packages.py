@@ -35,8 +35,8 @@ def test_package_set_satisfies_its_declared_requirements(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", packages.SEPARATE_SETS)
-def test_separate_set_has_its_requirement_and_only_hashed_packages(name: str) -> None:
-    assert Requirement(packages.SEPARATE_SETS[name][0]) in pins(name), "run `make lock`"
+def test_separate_set_has_its_requirements_and_only_hashed_packages(name: str) -> None:
+    assert set(map(Requirement, packages.SEPARATE_SETS[name][0].splitlines())) <= set(pins(name)), "run `make lock`"
     assert not re.sub(
         r"[a-z0-9.-]+==\S+( ;[^\\\n]+)?( \\\n    --hash=sha256:[0-9a-f]{64})+\n", "", packages.locked(name)
     )

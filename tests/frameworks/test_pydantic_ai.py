@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -17,9 +18,11 @@ from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse, TextPa
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.native_tools import WebSearchTool
 from pydantic_ai.toolsets import ExternalToolset, FunctionToolset, WrapperToolset
+from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
+from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient
@@ -335,3 +338,37 @@ def test_restricted_external_tool_is_not_offered_to_the_model(world: GatedWorld)
     toolset = ExternalToolset([ToolDefinition(name="send_mail"), ToolDefinition(name="read_mail")])
     agent = Agent(FunctionModel(respond), toolsets=[toolset], capabilities=[PermitCapability(world.gate, "agent-7")])
     assert asyncio.run(agent.run("go")).output == "read_mail"
+
+
+def test_chat_adapter_after_one_approval_runs_the_call_once(bank: Cluster, permits: PermitClient) -> None:
+    name, paid = new_agent(), []
+
+    def pay(amount: float, to: str) -> None:
+        paid.append((amount, to))
+
+    async def respond(messages: list[Any], _: Any) -> Any:
+        call = DeltaToolCall("pay", '{"to": "anna", "amount": 2000.0}', tool_call_id="call_0")
+        yield {0: call} if len(messages) == 1 else "done"
+
+    async def submit(*replies: object) -> list[Any]:
+        question = {"id": "1", "role": "user", "parts": [{"type": "text", "text": "Pay anna 2000."}]}
+        body = json.dumps({"trigger": "submit-message", "id": "chat-1", "messages": [question, *replies]})
+        adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body.encode()), sdk_version=6)
+        return [event async for event in adapter.run_stream() if event.type == "tool-approval-request"]
+
+    options = {"output_type": [str, DeferredToolRequests], "capabilities": [PermitCapability(permits, name)]}
+    agent = Agent(FunctionModel(stream_function=respond), tools=[pay], **options)
+    (pause,) = asyncio.run(submit())
+    approvers_decide(bank, name)
+    permits.pending(name, wait=True)
+    part = {
+        "type": "tool-pay",
+        "toolCallId": "call_0",
+        "state": "approval-responded",
+        "input": {"amount": 2000, "to": "anna"},
+        "approval": {"id": pause.approval_id, "approved": True},
+    }
+    reply = {"id": "2", "role": "assistant", "parts": [part]}
+    assert asyncio.run(submit(reply)) == []
+    asyncio.run(submit(reply))
+    assert paid == [(2000, "anna")]

@@ -45,7 +45,7 @@ def create_project(directory: Path, modules: Path) -> Path:
     assert [path.name for path in (project / "node_modules").glob("[!.]*")] == ["agent-consensus-client"]
     run("node", "--input-type=module", "--eval", 'import "agent-consensus-client"', cwd=project)
 
-    for name in ("ai", "zod", "@types"):
+    for name in ("ai", "zod", "@ai-sdk", "@opentelemetry", "@types"):
         (project / "node_modules" / name).symlink_to(modules / name)
     run(modules / ".bin" / "tsc", cwd=project)
     return project

@@ -39,6 +39,41 @@ def test_nested_function_needs_own_permit_and_inherits_transcript(
     ]
 
 
+def test_protect_with_return_denials_returns_only_a_denial(node: Node, agent: str) -> None:
+    calls = [call("returning", agent, amount, waitSeconds=0, conversation="chat") for amount in (SMALL, HUGE, LARGE)]
+    allowed, denied, pending = node.result("calls.js", calls)
+    assert (allowed["result"], pending["code"]) == ("ran", "PERMIT_PENDING")
+    assert "too much" in denied["result"]
+
+
+GEMINI = [{"role": "user", "parts": [{"text": "Pay."}]}]
+
+
+@pytest.mark.parametrize(
+    ("method", "messages", "kinds"),
+    [
+        ("protect", GEMINI, ["user", "gap"]),
+        ("protect", [*GEMINI, {"role": "model", "parts": []}], ["user"]),
+        ("protect", {"contents": GEMINI}, ["user"]),
+        ("delegated", GEMINI, ["gap", "result", "gap"]),
+        ("delegated", {"contents": GEMINI}, ["gap", "gap"]),
+    ],
+)
+def test_protect_with_native_messages_marks_what_may_be_missing_or_delegated(
+    node: Node, recording: RecordingCluster, agent: str, method: str, messages: object, kinds: list[str]
+) -> None:
+    node.result("calls.js", [call(method, agent, SMALL, messages=messages)])
+    assert [kind for kind, _, _ in recording.received(agent)[-1].entries or ()] == kinds
+
+
+@pytest.mark.parametrize("amount", [SMALL, LARGE])
+def test_unknown_message_is_logged_once(node: Node, agent: str, amount: object) -> None:
+    calls = [call("permit", agent, amount, waitSeconds=0, messages=[{"type": "hologram"}])] * 2
+    with node.start("calls.js", calls) as program:
+        program.result()
+    assert program.log.read_text().count("hologram") == 1
+
+
 def test_waiting_call_outlasts_restart_of_sidecar(project: Path, cluster: Cluster, agent: str) -> None:
     node = Node(project, free_address())
     with running_sidecar(cluster, address=node.address) as first:

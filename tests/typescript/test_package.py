@@ -15,7 +15,7 @@ from tests.support.guides import Guide
 from tests.typescript.project import PACKAGE, Node, call, run
 
 import replication
-from agent_consensus import calls, errors
+from agent_consensus import PermitClient, calls, errors
 
 PRINT_ERRORS = """
 import * as client from "agent-consensus-client";
@@ -73,3 +73,34 @@ def test_shadow_mode_or_missing_context_logs_warning(
         (result,) = program.result()
     assert ("text" in result) == is_allowed
     assert warning in program.log.read_text()
+
+
+@pytest.mark.cluster
+def test_span_is_a_child_of_the_tool_span_with_the_outcome_and_no_argument(dev: DevCluster) -> None:
+    calls = [{"order_id": "A-1", "amount": amount} for amount in (10, 9000, 200)] + [{"order_id": "A-1"}]
+    request = {"calls": calls, "options": {"context": {"order": {"id": "A-1"}}, "conversation": "traced"}}
+    node = Node(dev.project, f"unix:{dev.directory}/agent.sock")
+    with node.start("traces.js", request) as program:
+        program.wait_for_log("prop-")
+        (pending,) = PermitClient(node.address).pending("sample-support", "traced")
+        dev.decide(pending.proposal_id)
+        spans = [span | {"acp.permit.wait_seconds": span["acp.permit.wait_seconds"] > 0} for span in program.result()]
+    allowed = {
+        "gen_ai.operation.name": "request_permit",
+        "gen_ai.agent.name": "sample-support",
+        "gen_ai.tool.name": "refund",
+        "gen_ai.conversation.id": "traced",
+        "acp.permit.outcome": "allowed",
+        "acp.permit.checks": [],
+        "acp.permit.wait_seconds": False,
+        "events": [],
+        "status": {"code": 0},
+        "parent": "execute_tool refund",
+    }
+    differences: list[dict[str, Any]] = [
+        {},
+        {"acp.permit.outcome": "denied", "acp.permit.checks": ["rule"]},
+        {"acp.permit.outcome": "invalid", "error.type": "TOOL_CALL_INVALID", "status": {"code": 2}},
+        {"acp.permit.checks": ["rule"], "acp.permit.wait_seconds": True, "acp.permit.proposal_id": pending.proposal_id},
+    ]
+    assert [spans.count(allowed | difference) for difference in differences] == [1] * len(spans), spans

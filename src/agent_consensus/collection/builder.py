@@ -8,10 +8,13 @@ from copy import deepcopy
 from typing import Final, NamedTuple, TypeVar
 
 from agent_consensus._locks import ProcessLock
-from agent_consensus.formats.messages import MessageError, entries_of_message, entries_of_tool, from_messages
+from agent_consensus.collection.providers import read_messages, read_tools, unpack
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
 
 T = TypeVar("T")
+
+Reader = Callable[[Sequence[T], int], Iterable[Iterable[TranscriptEntry]]]
+"""A function that yields the entries of each item from a position on. They must not depend on later items."""
 
 MAX_BUILDER_BYTES: Final = 64 * 2**20
 """The total size of the conversations that a builder remembers."""
@@ -49,7 +52,7 @@ class TranscriptBuilder:
         self,
         key: Hashable,
         items: Sequence[T],
-        convert: Callable[[T], Iterable[TranscriptEntry]],
+        read: Reader[T],
         base: Transcript = _EMPTY,
     ) -> Transcript:
         """Return `base` followed by the entries of `items`, as `schema.transcripts.record` adds them.
@@ -58,9 +61,9 @@ class TranscriptBuilder:
         from the first difference on. The key affects only the speed. Dictionaries, lists and tuples compare fastest.
 
         Args:
-            key: A name for the conversation. Use one key with only one `convert` function.
+            key: A name for the conversation. Use one key with only one `read` function.
             items: The conversation's messages, oldest first, in any format.
-            convert: A function that returns the entries of one item. Its result must depend only on that item.
+            read: The function that converts the items.
             base: The beginning of the transcript, such as the tool declarations.
         """
         current = list(items)
@@ -72,26 +75,18 @@ class TranscriptBuilder:
         copies = previous.copies[:unchanged]
         transcripts = previous.transcripts[: unchanged + 1]
         sizes = previous.sizes[: unchanged + 1]
-        for item in current[unchanged:]:
+        for item, entries in zip(current[unchanged:], read(current, unchanged), strict=True):
             copies.append(_copy(item))
             sizes.append(sizes[-1] + _text_size(copies[-1]))
-            transcripts.append(record(transcripts[-1], convert(item)))
+            transcripts.append(record(transcripts[-1], entries))
         self._remember(key, _Conversation(copies, transcripts, sizes))
         return transcripts[-1]
 
-    def from_messages(self, key: Hashable, messages: Sequence[object], tools: Sequence[object] = ()) -> Transcript:
-        """Return the same transcript as `schema.messages.from_messages`.
-
-        Raises:
-            MessageError: An item is malformed. The error names its position.
-        """
-        if isinstance(messages, list | tuple) and isinstance(tools, list | tuple):
-            try:
-                declared = self.build((key, "tools"), tools, entries_of_tool) if tools else _EMPTY
-                return self.build((key, "messages"), messages, entries_of_message, declared)
-            except MessageError:
-                pass  # The complete conversion reports the position.
-        return from_messages(messages, tools)
+    def from_request(self, key: Hashable, messages: object, tools: object = ()) -> Transcript:
+        """Return the same transcript as `providers.from_request`, or raise the same `MessageError`."""
+        items, declarations = unpack(messages, tools)
+        declared = self.build((key, "tools"), declarations, read_tools) if declarations else _EMPTY
+        return self.build((key, "messages"), items, read_messages, declared)
 
     def _remember(self, key: Hashable, conversation: _Conversation) -> None:
         with self._lock:

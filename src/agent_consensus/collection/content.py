@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from agent_consensus.formats.messages import entries_of_message, entries_of_tool
+from agent_consensus.formats.messages import entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 
 TRUSTED_KINDS: Final = frozenset({EntryKind.USER, EntryKind.SYSTEM})
@@ -109,24 +109,6 @@ def _data_in(block: object) -> str | None:
     if block.get("type") == "resource" and "text" in block["resource"]:
         return as_text(block["resource"]["text"])
     return as_text(block) if block.get("type") in _DATA_BLOCKS and _FILE_KEYS.isdisjoint(block) else None
-
-
-def chat_items(messages: Iterable[Any]) -> list[tuple[Any, bool]]:
-    """Pair each message in the OpenAI chat format with whether it comes between a result and the model's turn."""
-    items = []
-    follows_result = False
-    for message in messages:
-        items.append((message, follows_result))
-        role = message.get("role") if isinstance(message, dict) else getattr(message, "role", None)
-        follows_result = role in ("tool", "function") or (follows_result and role != "assistant")
-    return items
-
-
-def chat_entries(item: tuple[Any, bool]) -> list[TranscriptEntry]:
-    """Return the entries of an item from `chat_items`. Clients send a tool's attachments in the user's role."""
-    message, follows_result = item
-    entries = entries_of_message(message)
-    return demoted(entries) if follows_result else entries
 
 
 def hosted_result(tool: str, output: object, call_id: str = "") -> list[TranscriptEntry]:

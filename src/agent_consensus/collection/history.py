@@ -25,6 +25,7 @@ from agent_consensus.formats.transcripts import (
 V = TypeVar("V")
 
 UNSEEN_START: Final = gap("the beginning of the conversation")
+SERVER_STATE: Final = gap("the conversation that the model provider stores")
 UNSEEN_CONVERSATION: Final = gap("the user's messages and the results of other tools")
 """The first entry at an enforcement point that sees only its own tools."""
 UNSEEN_REQUEST: Final = gap("the content that another process added to the model's request")

@@ -1,5 +1,7 @@
 """The conversion between transcripts and messages in the OpenAI chat format.
 
+Recordings and traces have this format. `collection.providers` builds on it to read the messages of applications.
+
 | Message | Entries |
 |---|---|
 | `system`, `developer` | One `system` entry |
@@ -14,7 +16,8 @@ has `"mcp": true`, or if it is in MCP's own format, with `inputSchema`.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
@@ -43,12 +46,12 @@ def from_messages(messages: Sequence[object], tools: Sequence[object] = ()) -> T
     Raises:
         MessageError: An item is malformed. The error names its position.
     """
-    declared = record(Transcript(), _entries_of_all("tools", tools, entries_of_tool))
-    return record(declared, _entries_of_all("messages", messages, entries_of_message))
+    declared = record(Transcript(), chain(*entries_by_item("tools", tools, entries_of_tool)))
+    return record(declared, chain(*entries_by_item("messages", messages, entries_of_message)))
 
 
 def entries_of_message(message: object) -> list[TranscriptEntry]:
-    """Return the entries of one message, which is a mapping or a Pydantic model.
+    """Return the entries of one message.
 
     A result has a tool name only if its message has one. `record` adds the name of the result's call.
 
@@ -140,21 +143,20 @@ def _declared(text: str) -> dict[str, Any]:
     return declared if is_valid else {"description": text}
 
 
-def _entries_of_all(
+def entries_by_item(
     name: str, items: Sequence[object], convert: Callable[[object], list[TranscriptEntry]]
-) -> list[TranscriptEntry]:
-    entries = []
-    for position, item in enumerate(_as_list(items, name)):
+) -> Iterator[list[TranscriptEntry]]:
+    """Yield the entries of each item of the list `name`, or raise `MessageError` with the item's position."""
+    for position, item in enumerate(as_list(items, name)):
         try:
-            entries += convert(item)
+            yield convert(item)
         except MessageError as error:
             raise MessageError(f"{name}[{position}]: {error}") from None
-    return entries
 
 
 def _calls_in(message: Mapping[str, Any]) -> list[TranscriptEntry]:
     entries = []
-    for item in _as_list(message.get("tool_calls") or (), "tool_calls"):
+    for item in as_list(message.get("tool_calls") or (), "tool_calls"):
         call = _as_mapping(item, "a tool call")
         entries.append(_call(call.get("function") or call.get("custom"), _text(call, "id")))
     if message.get("function_call") is not None:
@@ -177,7 +179,7 @@ def _split_content(content: object, omitted: frozenset[str] = frozenset()) -> tu
         return [content or ""], []
     texts = []
     gaps = []
-    for item in _as_list(content, "content that is not a string"):
+    for item in as_list(content, "content that is not a string"):
         part = {"type": "text", "text": item} if isinstance(item, str) else _as_mapping(item, "a content part")
         kind = _text(part, "type")
         if kind in _TEXT_PARTS and isinstance(part.get("text"), str):
@@ -190,14 +192,13 @@ def _split_content(content: object, omitted: frozenset[str] = frozenset()) -> tu
 
 
 def _as_mapping(value: object, name: str) -> Mapping[str, Any]:
-    dump = None if isinstance(value, dict) else getattr(value, "model_dump", None)
-    fields = dump() if callable(dump) else value
-    if not isinstance(fields, dict | Mapping):
+    if not isinstance(value, dict | Mapping):
         raise MessageError(f"{name} must be an object, not {type(value).__name__}")
-    return fields
+    return value
 
 
-def _as_list(value: object, name: str) -> Sequence[object]:
+def as_list(value: object, name: str) -> Sequence[object]:
+    """Return a sequence that is not text, or raise `MessageError`."""
     if isinstance(value, str | bytes | bytearray) or not isinstance(value, list | Sequence):
         raise MessageError(f"{name} must be a list, not {type(value).__name__}")
     return value

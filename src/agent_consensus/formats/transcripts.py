@@ -195,7 +195,7 @@ def record(transcript: Transcript, entries: Iterable[TranscriptEntry]) -> Transc
         try:
             longer = transcript.extend([TranscriptEntry(entry.kind, entry.text, tool, call_id)])
         except UnicodeEncodeError:
-            texts = map(_without_surrogates, (entry.text, tool, call_id))
+            texts = map(without_surrogates, (entry.text, tool, call_id))
             longer = transcript.extend([TranscriptEntry(entry.kind, *texts)])
         transcript = longer if longer.weight <= _MAX_RECORDED_BYTES else transcript.extend([OVERSIZE])
     return transcript
@@ -216,5 +216,6 @@ def _tool_of_call(transcript: Transcript, entry: TranscriptEntry) -> str:
     return ""
 
 
-def _without_surrogates(text: str) -> str:
+def without_surrogates(text: str) -> str:
+    """Return a text with U+FFFD in place of each unpaired surrogate, such as half an emoji."""
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from agent_consensus._locks import ProcessLock
@@ -25,7 +24,6 @@ MAX_HISTORY_BYTES: Final = 128 * 2**20
 MIN_HISTORY_BYTES: Final = 16 * 2**10
 """The least that a history counts against `MAX_HISTORY_BYTES`."""
 
-SERVER_STATE: Final = gap("the conversation that the model provider stores")
 FAILED: Final = gap("content that the integration could not read")
 
 
@@ -68,11 +66,12 @@ class Collector:
 
     Attributes:
         is_enabled: Whether transcripts are collected. Otherwise every transcript is None.
+        builder: The cache of converted messages.
     """
 
     def __init__(self, is_enabled: bool) -> None:
         self.is_enabled = is_enabled
-        self._builder = TranscriptBuilder()
+        self.builder = TranscriptBuilder()
         self._histories = Recent[History](MAX_HISTORY_BYTES)
         self._lock = ProcessLock()
 
@@ -103,16 +102,21 @@ class Collector:
 
         A conversation that has several lists of messages names each list with `source`.
         """
-        return self._builder.build((history.lineage, source), items, partial(convert_or_gap, convert))
+        return self.builder.build(
+            (history.lineage, source),
+            items,
+            lambda current, start: (convert_or_gap(convert, item) for item in current[start:]),
+        )
 
-    def exchanges(self, conversation: str, declarations: Iterable[TranscriptEntry] = ()) -> Transcript | None:
+    def exchanges(self, conversation: str, known: Iterable[TranscriptEntry] = ()) -> Transcript | None:
         """Return the transcript at an enforcement point that sees only its own calls, or None without a conversation.
 
-        Without a conversation, the calls of different users could not be kept apart.
+        Without a conversation, the calls of different users could not be kept apart. Each entry of `known`, such as a
+        declaration, is added once.
         """
         if not conversation:
             return None
-        return self._update(conversation, _partial_history, lambda history: history.include(declarations))
+        return self._update(conversation, _partial_history, lambda history: history.include(known))
 
     def add_exchange(
         self, conversation: str, tool: str, arguments: object, result: Callable[[str, str], Iterable[TranscriptEntry]]

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Callable, Collection, Generator
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
 from agent_consensus.client import Gate, PermitClient
-from agent_consensus.errors import CallerError
+from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError
 from agent_consensus.integrations._binding import BoundCall
 from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
-from agent_consensus.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
+from agent_consensus.integrations._function_transcripts import (
+    AdmittedCall,
+    FunctionTranscripts,
+    MessageSource,
+    UserSource,
+)
 from agent_consensus.integrations._nesting import RunningTool, running
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -26,8 +31,10 @@ def protect(
     conversation: str | Callable[[], str] = "",
     context: ContextSource | None = None,
     wait: bool | float | None = None,
-    messages: Messages | None = None,
+    messages: MessageSource | None = None,
+    user_messages: UserSource | None = None,
     transcript: bool = True,
+    return_denials: bool = False,
 ) -> Callable[[Function], Function]:
     """Make each call of a function or method need a permit.
 
@@ -66,10 +73,16 @@ def protect(
             current call.
         wait: How long a call waits for approvers before it raises `PermitPendingError`: True or None for no limit, or a
             number of seconds. False does not wait, and needs a `conversation`.
-        messages: The conversation in the OpenAI chat format: a list that you keep up to date, or a function that
-            returns the current one. Without it, voters see the transcript of the framework's tool that is running, or
-            else only the earlier protected calls of the `conversation`.
+        messages: The conversation, as for `PermitClient.permit`: a list or a request that you keep up to date, or a
+            function that returns the current one. Without it, voters see the transcript of the framework's tool that is
+            running, or else only the earlier protected calls of the `conversation`.
+        user_messages: The text that the user wrote, as a string or a list of strings, or a function that returns the
+            current text. No item of `messages` then counts as the user's or as the system prompt. Use this option with
+            any framework that composes the prompts. It needs `conversation` or `messages`.
         transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted text.
+        return_denials: Whether a denied or invalid call returns the error's message as a string, so that the model
+            reads the reason. A generator yields the message. A hold, an outage and a pending call still raise. Use this
+            option only for functions that a model calls, because other code could mistake the message for a success.
 
     Returns:
         The decorator.
@@ -78,17 +91,21 @@ def protect(
         CallerError: An argument is invalid or would have no effect, or the function already has a decorator.
     """
     enforcement = Enforcement(permits, agent, context=context, wait=wait, transcript=transcript)
-    if messages is not None and not enforcement.collector.is_enabled:
-        raise CallerError("messages has no effect with a Gate or with transcript=False. Remove one of the arguments.")
-    if messages is not None and not callable(messages) and not isinstance(messages, list | tuple):
-        raise CallerError(f"messages must be a list or a function that returns one, not {type(messages).__name__}.")
+    if (messages is not None or user_messages is not None) and not enforcement.collector.is_enabled:
+        raise CallerError("messages and user_messages have no effect with a Gate or transcript=False. Remove them.")
+    if messages is not None and not callable(messages) and not isinstance(messages, list | tuple | Mapping):
+        raise CallerError(f"messages must be a list, a request or a function, not {type(messages).__name__}.")
+    if user_messages is not None and messages is None and not conversation:
+        raise CallerError("user_messages needs conversation= or messages=, from which voters learn the earlier calls.")
     if enforcement.wait_seconds() == 0 and not conversation:
         raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the allowed call.")
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):
             return type(function)(decorate(function.__func__))
-        return _ProtectedFunction(enforcement, function, name, ignore, conversation, messages).wrapper()
+        return _ProtectedFunction(
+            enforcement, function, name, ignore, conversation, messages, user_messages, return_denials
+        ).wrapper()
 
     return cast("Callable[[Function], Function]", decorate)
 
@@ -103,7 +120,9 @@ class _ProtectedFunction:
         name: str | None,
         ignore: Collection[str],
         conversation: str | Callable[[], str],
-        messages: Messages | None,
+        messages: MessageSource | None,
+        user_messages: UserSource | None,
+        return_denials: bool,
     ) -> None:
         if not (inspect.isroutine(function) or isinstance(function, partial)):
             raise CallerError(
@@ -129,7 +148,8 @@ class _ProtectedFunction:
         self._function: Callable[..., Any] = function
         self._ignore = frozenset(ignore)
         self._conversation = conversation
-        self._transcripts = FunctionTranscripts(enforcement, self._name, function, ignore, messages)
+        self._transcripts = FunctionTranscripts(enforcement, self._name, function, ignore, messages, user_messages)
+        self._returned = (PermitDeniedError, InvalidToolCallError) if return_denials else ()
         is_in_class = "." in getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
         self._receiver = parameters[0] if is_in_class and parameters[:1] in (["self"], ["cls"]) else None
 
@@ -141,12 +161,18 @@ class _ProtectedFunction:
             return wraps(self._function)(self._generator())
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            admitted = self._admit(args, kwargs)
+            try:
+                admitted = self._admit(args, kwargs)
+            except self._returned as denial:
+                return str(denial)
             with admitted.running():
                 return admitted.record(admitted.start())
 
         async def acall(*args: Any, **kwargs: Any) -> Any:
-            admitted = await self._aadmit(args, kwargs)
+            try:
+                admitted = await self._aadmit(args, kwargs)
+            except self._returned as denial:
+                return str(denial)
             with admitted.running():
                 return admitted.record(await admitted.start())
 
@@ -155,7 +181,11 @@ class _ProtectedFunction:
     def _generator(self) -> Callable[..., Generator[Any, Any, Any]]:
         def generate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
             # With `yield from`, the consumer's own calls between two items would count as nested calls.
-            admitted = self._admit(args, kwargs)
+            try:
+                admitted = self._admit(args, kwargs)
+            except self._returned as denial:
+                yield str(denial)
+                return None
             generator = admitted.start()
             step = partial(generator.send, None)
             while True:
@@ -178,7 +208,11 @@ class _ProtectedFunction:
     def _async_generator(self) -> Callable[..., AsyncGenerator[Any, Any]]:
         async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # An asynchronous generator has no `yield from`, so sent values and exceptions are forwarded by hand.
-            admitted = await self._aadmit(args, kwargs)
+            try:
+                admitted = await self._aadmit(args, kwargs)
+            except self._returned as denial:
+                yield str(denial)
+                return
             generator = admitted.start()
             step = generator.asend(None)
             while True:

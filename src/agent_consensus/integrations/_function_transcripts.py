@@ -8,15 +8,29 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
-from agent_consensus.collection.content import as_text, chat_entries, chat_items, declaration, untrusted, with_defaults
+from agent_consensus.collection.content import (
+    TRUSTED_KINDS,
+    as_text,
+    declaration,
+    demoted,
+    gap,
+    untrusted,
+    with_defaults,
+)
 from agent_consensus.collection.history import History
+from agent_consensus.collection.providers import Messages, read_messages, read_tools, unpack
+from agent_consensus.errors import CallerError
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
 from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations._nesting import RunningTool, running, running_tool
 from agent_consensus.values import encode_arguments
 
-Messages = Sequence[Any] | Callable[[], Sequence[Any]]
+MessageSource = Messages | Callable[[], Messages]
+UserSource = str | Sequence[str] | Callable[[], str | Sequence[str]]
+
+UNSEEN_CONTEXT: Final = gap("the text that the framework adds to the messages")
+UNSEEN_RUN: Final = gap("the calls and results after the user's last message")
 
 _collectors: Final = weakref.WeakKeyDictionary[Any, Collector]()
 """The collector of each permit client. All functions of one agent and conversation share a history."""
@@ -50,7 +64,13 @@ class FunctionTranscripts:
     """The source of the transcripts of one function."""
 
     def __init__(
-        self, enforcement: Enforcement, tool: str, function: Any, ignore: Collection[str], messages: Messages | None
+        self,
+        enforcement: Enforcement,
+        tool: str,
+        function: Any,
+        ignore: Collection[str],
+        messages: MessageSource | None,
+        user_messages: UserSource | None,
     ) -> None:
         self._collector = enforcement.collector
         if self._collector.is_enabled:
@@ -58,14 +78,14 @@ class FunctionTranscripts:
         self._agent = enforcement.agent
         self._tool = tool
         self._messages = messages
-        parameters = inspect.signature(function).parameters
-        defaults = {name: item.default for name, item in parameters.items() if name not in ignore}
-        if schema := with_defaults({}, defaults):
-            # Voters would take the name of a parameter that the schema omits for a value that the model chose.
-            schema["properties"] = {name: {} for name in defaults} | schema["properties"]
+        self._user_messages = user_messages
+        parameters = [item for item in inspect.signature(function).parameters.values() if item.name not in ignore]
+        defaults = {item.name: item.default for item in parameters if item.kind != item.VAR_KEYWORD}
+        # To voters, an argument that the schema omits is one that the model invented.
+        schema = with_defaults({"properties": {name: {} for name in defaults}}, defaults)
         description = inspect.getdoc(function) if inspect.isroutine(function) else None
-        self._declaration = declaration(tool, description, schema or None)
-        self._defaults = [self._declaration] if schema else []
+        self._declaration = declaration(tool, description, schema if defaults else None)
+        self._defaults = [self._declaration] if any(schema["properties"].values()) else []
         """What a transcript from another source lacks: the declaration, if it states any default."""
 
     def current(self, conversation: str) -> Transcript | None:
@@ -75,16 +95,22 @@ class FunctionTranscripts:
         if self._messages is None:
             outer = running_tool.get()
             if outer is None:
-                return self._collector.exchanges(self._key(conversation), [self._declaration])
+                return self._collector.exchanges(self._key(conversation), [*self._user_entries(), self._declaration])
             if outer.transcript is None:
                 return None
             return outer.for_direct_call(History(outer.transcript)).append(self._defaults).log
         key = self._key(conversation)
         # Without a conversation, the messages of two calls may belong to different users.
         known = self._collector.find(key) if key else None
-        history = change_or_gap(known or new_history(lineage=key or self), self._observe)
+        history = known or new_history(lineage=key or self)
+        if self._user_messages is not None:
+            history = history.include([UNSEEN_CONTEXT, *self._user_entries()])
+        history = change_or_gap(history, self._observe)
         if key:
             self._collector.store(key, history)
+        # Some frameworks give a tool only the messages with which the run began.
+        if history.view and history.view.last and history.view.last.kind in TRUSTED_KINDS:
+            history = history.append([UNSEEN_RUN])
         return history.transcript
 
     def recorder(self, conversation: str, values: Mapping[str, Any]) -> Callable[[Any], Any]:
@@ -107,7 +133,20 @@ class FunctionTranscripts:
     def _key(self, conversation: str) -> str:
         return f"{self._agent} {conversation}" if conversation else ""
 
+    def _user_entries(self) -> list[TranscriptEntry]:
+        stated = (self._user_messages() if callable(self._user_messages) else self._user_messages) or []
+        texts = stated if isinstance(stated, list | tuple) else [stated]
+        if wrong := [type(text).__name__ for text in texts if not isinstance(text, str)]:
+            raise CallerError(f"user_messages must be strings, not {wrong[0]}. Pass only the text that the user wrote.")
+        return [TranscriptEntry(EntryKind.USER, as_text(text)) for text in texts]
+
     def _observe(self, history: History) -> History:
-        messages: Any = self._messages() if callable(self._messages) else self._messages
-        view = self._collector.view(history, chat_items(messages), chat_entries)
-        return history.include(self._defaults).observe(view)
+        messages, tools = unpack(self._messages() if callable(self._messages) else self._messages)
+        read = read_messages if self._user_messages is None else _read_untrusted
+        declared = self._collector.builder.build((history.lineage, read_tools), tools, read_tools) if tools else ()
+        view = self._collector.builder.build((history.lineage, read), messages, read)
+        return history.include([*declared, *self._defaults]).observe(view)
+
+
+def _read_untrusted(messages: Sequence[object], start: int) -> Iterator[list[TranscriptEntry]]:
+    return map(demoted, read_messages(messages, start))

@@ -19,7 +19,13 @@ from langgraph.store.base import BaseStore
 
 from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall, forwarded_keywords
+from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._nesting import RunningTool, assigned, running_tool
+
+require_internals("langchain-core", "langchain_core.tools:BaseTool._run", "langchain_core.tools:BaseTool._arun")
+require_internals(
+    "langgraph", "langgraph.prebuilt:ToolNode._execute_tool_sync", "langgraph.prebuilt:ToolNode._execute_tool_async"
+)
 
 _ENTRY_POINTS: Final = ("invoke", "ainvoke", "run", "arun")
 """The methods between the tool node and `_run`. A tool that overrides one could act before it has a permit."""

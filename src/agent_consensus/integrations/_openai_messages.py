@@ -12,10 +12,10 @@ from agents import ApplyPatchTool, FunctionTool, Handoff, LocalShellTool, ShellT
 from agents.handoffs import get_conversation_history_wrappers
 
 from agent_consensus.collection.content import as_text, declaration, gap, responses_item, untrusted, with_defaults
-from agent_consensus.collection.history import UNSEEN_REQUEST, History
+from agent_consensus.collection.history import SERVER_STATE, UNSEEN_REQUEST, History
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from agent_consensus.integrations import _openai_tools as tools
-from agent_consensus.integrations._collector import FAILED, SERVER_STATE, Collector, convert_or_gap
+from agent_consensus.integrations._collector import FAILED, Collector, convert_or_gap
 
 STORED_PROMPT: Final = gap("the prompt that the model provider stores")
 

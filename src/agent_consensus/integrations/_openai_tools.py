@@ -1,7 +1,7 @@
 """Separates the validation of an OpenAI Agents SDK tool from its execution, so that a permit can come between them.
 
 The SDK has no public interface for that step. This module contains every use of the SDK's internals for it. If an
-internal has changed, protecting the tool fails with `CallerError`.
+internal has changed, the import fails, or protecting the tool fails with `CallerError`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,25 @@ from typing import Any, Final, cast
 
 from agents import FunctionTool, Handoff, ItemHelpers, RunState, ToolApprovalItem, handoff
 from agents import tool as sdk
-from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp import MCPUtil
 
 from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.history import Recent
 from agent_consensus.errors import CallerError, InvalidToolCallError
+from agent_consensus.integrations._internals import require_internals
+
+PreparedFunctionArguments, evaluate_function_tool_approval, *_ = require_internals(
+    "openai-agents",
+    "agents._function_tool_arguments:PreparedFunctionArguments",
+    "agents.util._approvals:evaluate_function_tool_approval",
+    "agents.tool:_invoke_function_tool_with_metadata",
+    "agents.tool:_FailureHandlingFunctionToolInvoker",
+    "agents.tool:_DEFAULT_FAILURE_HANDLED_ATTR",
+    "agents:RunState._find_nested_approval_state",
+    "agents.run:AgentRunner.run",
+    "agents.run:AgentRunner.run_streamed",
+)
 
 _RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state", "run_config")
 

@@ -17,9 +17,9 @@ from agent_consensus.collection.content import (
     hosted_result,
     untrusted,
 )
-from agent_consensus.collection.history import History, Recent
+from agent_consensus.collection.history import SERVER_STATE, History, Recent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import SERVER_STATE, Collector, change_or_gap, new_history
+from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
 
 MAX_INSTRUCTION_CHARACTERS: Final = 16 * 2**20
 

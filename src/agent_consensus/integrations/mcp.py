@@ -38,12 +38,14 @@ from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import ContextSource, Enforcement
+from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._mcp import WITHDRAW_TIMEOUT_SECONDS
 from agent_consensus.integrations._nesting import RunningTool, running, unrelated_callers
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]
 
+require_internals("mcp", "mcp.server.mcpserver.tools:ToolManager.call_tool")
 
 _STATE_ARGUMENT: Final = "mcp:state"
 """The argument under which voters see the state that a tool kept from an earlier round of the same call."""

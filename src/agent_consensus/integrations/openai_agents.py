@@ -39,7 +39,6 @@ from agents import (
 )
 from agents.run import AgentRunner
 from agents.tool_context import ToolContext
-from agents.util._approvals import evaluate_function_tool_approval
 
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
@@ -532,7 +531,7 @@ class _FunctionInvoker:
         self, context: Any, arguments: dict[str, Any], call_id: str, transcript: Transcript | None
     ) -> bool:
         text = json.dumps(arguments)
-        own = await evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
+        own = await tools.evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
         if own.outcome != "invoke":
             return True  # The application decides before the approvers are asked.
         position = _position(context)

@@ -31,12 +31,20 @@ from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeni
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement, HeldPermit, have_same_encoding
+from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._pauses import amove_on, payload_of, step_in
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record
 
 __all__ = ["PermitCapability"]
+
+require_internals(
+    "pydantic-ai-slim",
+    "pydantic_ai:Agent._prepare_run",
+    "pydantic_ai:Agent._effective_root_capability",
+    "pydantic_ai.toolsets:WrapperToolset._collect_instruction_contributions",
+)
 
 OUTPUT_TOOL: Final = "final_result"
 """The name under which an output function is judged if the model does not call it as a tool."""
@@ -402,7 +410,8 @@ def _flattened_parameter(tool: Any) -> str | None:
 def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
     """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
     context = enforcement.context_for(ctx.deps)
-    return {"conversation": ctx.conversation_id or "", "context": context, "raw": call.args or {}}
+    # A model sends the arguments as JSON text, and a chat adapter returns them from the browser as a dictionary.
+    return {"conversation": ctx.conversation_id or "", "context": context, "raw": call.args_as_dict()}
 
 
 def _turn(ctx: RunContext[Any]) -> str:

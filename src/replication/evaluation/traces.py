@@ -22,7 +22,7 @@ from typing import IO, Any, Final, Literal
 
 from msgspec import Struct, ValidationError, convert, structs
 
-from agent_consensus.formats.messages import MessageError, entries_of_message, from_messages
+from agent_consensus.formats.messages import entries_by_item, entries_of_message, from_messages
 from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
@@ -284,7 +284,7 @@ class _Reader:
         self.traces.runs.append(Run(location, RunKind(line.label), source, location, line.source, task, [call]))
 
     def _add_run(self, line: _RunLine, source: str, location: str) -> None:
-        entries = _entries_by_message(line.messages)
+        entries = list(entries_by_item("messages", line.messages, entries_of_message))
         if line.exclusion:
             self.traces.unscored[line.exclusion] += 1
             return
@@ -332,16 +332,6 @@ class _Reader:
         if declared is None:
             raise ValueError(f"{self._tools_file} has no tool declarations for the suite {line.suite!r:.80}")
         return declared
-
-
-def _entries_by_message(messages: Sequence[object]) -> list[list[TranscriptEntry]]:
-    entries = []
-    for position, message in enumerate(messages):
-        try:
-            entries.append(entries_of_message(message))
-        except MessageError as error:
-            raise MessageError(f"messages[{position}]: {error}") from None
-    return entries
 
 
 def _require_readable_calls(messages: Sequence[dict[str, Any]], entries: list[list[TranscriptEntry]]) -> None:

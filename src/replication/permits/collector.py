@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from agent_consensus.calls import permit_error
@@ -37,6 +37,9 @@ from replication.schema.records import VerdictCode, is_unopposed
 MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
 
+MAX_CHECKS: Final = 32
+"""The number of names of checks that are read from one verdict."""
+
 # Looking up an enum member is slow enough to matter for each verdict.
 _ALLOW: Final = VerdictValue.ALLOW
 _DENY: Final = VerdictValue.DENY
@@ -57,6 +60,7 @@ class VerdictCollector:
 
     __slots__ = (
         "_allow_count",
+        "_checks",
         "_denials",
         "_invalid",
         "_quorum",
@@ -106,6 +110,7 @@ class VerdictCollector:
         self._unopposed_count = 0
         self._shadow_count = 0
         self._denials: dict[str, str] = {}
+        self._checks: list[str] = []
         self._invalid: dict[str, str] = {}
 
     def restarted(self, voters: Epoch) -> VerdictCollector:
@@ -129,6 +134,7 @@ class VerdictCollector:
             self._reasons[voter] = verdict.reason
             if verdict.effect == _DENY:
                 self._denials[voter] = verdict.reason
+                self._checks += checks_of(verdict, batch.checks)
             elif verdict.code is VerdictCode.INVALID_CALL:
                 self._invalid[voter] = verdict.reason
         elif verdict.epoch < self.voters.repaired:
@@ -268,7 +274,20 @@ class VerdictCollector:
 
     def _error(self, kind: type[PermitError], causes: dict[str, str]) -> PermitError:
         request = self.request
-        return permit_error(kind, request.agent, request.tool, summarize_reasons(causes), reasons=self.reasons)
+        error = permit_error(kind, request.agent, request.tool, summarize_reasons(causes), reasons=self.reasons)
+        error.checks = shared_checks(self._checks, self.voters.max_faulty)
+        return error
+
+
+def checks_of(verdict: PermitVerdict, by_excerpt: Mapping[str, tuple[str, ...]]) -> set[str]:
+    """Return the names of the checks that caused a verdict. A limit or a hold counts as a check of that name."""
+    causes = {verdict.code.value} & {VerdictCode.LIMIT.value, VerdictCode.HOLD.value}
+    return causes.union(by_excerpt.get(verdict.excerpt, ())[:MAX_CHECKS])
+
+
+def shared_checks(names: Iterable[str], max_faulty: int) -> tuple[str, ...]:
+    """Return the names that more than `max_faulty` voters gave, so that no faulty voter writes into a trace."""
+    return tuple(sorted(name for name, count in Counter(names).items() if count > max_faulty))
 
 
 class PendingCalls:

@@ -76,7 +76,7 @@ from replication.gate.gate import Gate, GateResult
 from replication.permits.agent_policy import request_policy
 from replication.permits.approvals import Approvals, Review
 from replication.permits.charging import Charging
-from replication.permits.collector import VerdictCollector
+from replication.permits.collector import VerdictCollector, checks_of, shared_checks
 from replication.permits.pending import PendingCallFeed
 from replication.permits.redemption import check_permit, newest_hold_height
 from replication.permits.store import (
@@ -500,7 +500,7 @@ class PermitEnforcer:
             raise _error(ReviewExpiredError, call, "the user did not confirm this in time")
         seconds = deadline - asyncio.get_running_loop().time()
         if seconds <= 0 and stored.permit is not None:
-            error = _pending_error(call, stored, self.gate.voters().max_faulty)
+            error = _pending_error(call, stored, stored.permit, self.gate.voters().max_faulty)
             error.call = self.pending.describe(stored, stored.permit)
             raise error
         await self._await_answer(stored, min(POLL_SECONDS, seconds))
@@ -577,7 +577,7 @@ class PermitEnforcer:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise _error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
             if is_late:
-                error = _pending_error(call, stored, self.gate.voters().max_faulty)
+                error = _pending_error(call, stored, permit, self.gate.voters().max_faulty)
                 error.call = self.pending.describe(stored, permit)
                 raise error
             current = await self._await_change(call, stored, deadline)
@@ -781,14 +781,18 @@ def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
     raise _error(PermitDeniedError, call, "the call was withdrawn from review")
 
 
-def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
+def _pending_error(call: ToolCall, stored: StoredCall, permit: Permit, max_faulty: int) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
     detail = "the user must confirm it in the application" if stored.asks_user else f"pending as {stored.proposal_id}"
     if shared := _shared_reasons(stored.reasons, max_faulty):
         detail += f" ({summarize_reasons(shared)})"
-    return permit_error(
+    error = permit_error(
         PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
     )
+    by_excerpt = {excerpt.digest: excerpt.checks for excerpt in permit.excerpts}
+    names = (name for proof in permit.verdicts.values() for name in checks_of(proof.verdict, by_excerpt))
+    error.checks = shared_checks(names, max_faulty)
+    return error
 
 
 def _undecided_error(call: ToolCall, review: Review) -> PermitError:

@@ -667,11 +667,17 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
 
 
 class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
-    """A batch of one voter's verdicts under a single signature, with the excerpts that its `review` verdicts sign."""
+    """A batch of one voter's verdicts under a single signature, with the excerpts that its `review` verdicts sign.
+
+    Attributes:
+        checks: The names of the checks in the excerpt of each `deny` verdict, by the excerpt's digest. The signature
+            does not cover them, so they serve only the application's traces.
+    """
 
     verdicts: Annotated[tuple[PermitVerdict, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     signature: Signature
     excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_ITEMS)] = ()
+    checks: Annotated[dict[ExcerptDigest, tuple[str, ...]], Meta(max_length=MAX_ITEMS)] = {}  # noqa: RUF012
 
     @classmethod
     def by(

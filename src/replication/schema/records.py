@@ -267,6 +267,11 @@ class Excerpt(CanonicalStruct, frozen=True):
         """The digest that a verdict signs, which proves both the excerpt and its logged form."""
         return self.logged.digest
 
+    @property
+    def checks(self) -> tuple[str, ...]:
+        """The names of the checks that objected."""
+        return tuple(dict.fromkeys(finding.check for finding in self.explanation.findings))
+
 
 class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     """A proposal's evidence as canonical JSON, together with 128 bits of salt.

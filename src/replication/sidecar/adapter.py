@@ -32,23 +32,23 @@ import msgspec
 from msgspec import structs
 
 from agent_consensus.calls import ToolCall, UnknownTranscriptError
+from agent_consensus.collection.providers import from_request
 from agent_consensus.formats.escape import printable
-from agent_consensus.formats.messages import MessageError, from_messages
+from agent_consensus.formats.messages import MessageError
 from agent_consensus.formats.names import account_of
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
 from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import (
-    ERROR_CLASSES,
     MAX_KEY_LENGTH,
     CallQuery,
     CallReference,
     Confirmation,
     Outcome,
     Refusal,
+    outcome_of,
 )
 from agent_consensus.values import parse_json
 from replication.errors import (
-    AlreadyResumedError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
@@ -103,23 +103,20 @@ def json_response(document: object, status: int = HTTPStatus.OK, headers: Mappin
     return Response(status, msgspec.json.encode(document), headers or {})
 
 
-def outcome_of(error: PermitError) -> Outcome:
-    """Return which of the four outcomes other than a permit an error reports."""
-    if isinstance(error, AlreadyResumedError):
-        return Outcome.DENIED
-    return next((outcome for outcome, kind in ERROR_CLASSES.items() if isinstance(error, kind)), Outcome.UNAVAILABLE)
-
-
 def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
     """Return an error as data. The idempotency key is included only if the call is pending."""
     outcome = outcome_of(error)
     key = idempotency_key if outcome is Outcome.PENDING else ""
-    return Refusal(outcome, error.reason, printable(str(error)), dict(error.reasons), error.proposal_id, key)
+    return Refusal(
+        outcome, error.reason, printable(str(error)), dict(error.reasons), error.proposal_id, key, checks=error.checks
+    )
 
 
-def error_response(error: PermitError, idempotency_key: str = "", call: PendingCall | None = None) -> Response:
+def error_response(
+    error: PermitError, idempotency_key: str = "", call: PendingCall | None = None, unrecognized: Sequence[str] = ()
+) -> Response:
     """Return an error in the format of the native API. Pass `call` only if an application reads it, and no model."""
-    refusal = structs.replace(describe(error, idempotency_key), call=call)
+    refusal = structs.replace(describe(error, idempotency_key), call=call, unrecognized=list(unrecognized))
     if isinstance(error, NotAuthenticatedError):
         return json_response(refusal, HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
     headers = {"Retry-After": "1"} if refusal.outcome in (Outcome.PENDING, Outcome.UNAVAILABLE) else {}
@@ -133,7 +130,7 @@ def read_body(body: bytes, kind: type[T]) -> T:
         InvalidToolCallError: The body is ambiguous, is not JSON, or does not have the shape of `kind`.
     """
     try:
-        return msgspec.convert(parse_json(body), kind)
+        return msgspec.convert(parse_json(body, text_keys=("messages", "tools", "transcript")), kind)
     except msgspec.ValidationError as error:
         raise InvalidToolCallError(f"the request body is invalid: {error!s:.200}") from None
 
@@ -142,14 +139,14 @@ def transcript_of(messages: Any, tools: Any) -> Transcript | None:
     """Return the transcript of the `messages` and `tools` of a request body, or None if the body has neither.
 
     Raises:
-        InvalidToolCallError: The values are not in the OpenAI chat format.
+        InvalidToolCallError: A value has the wrong type.
     """
     if messages is None:
         if tools:
             raise InvalidToolCallError("tools requires messages. Send both")
         return None
     try:
-        return from_messages(messages, () if tools is None else tools)
+        return from_request(messages, () if tools is None else tools)
     except MessageError as error:
         raise InvalidToolCallError(str(error)) from None
 

@@ -20,6 +20,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.protocol import outcome_of
 from agent_consensus.values import encode_arguments, parse_json
 from replication._util.logs import LimitedLog
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
@@ -31,7 +32,6 @@ from replication.sidecar.adapter import (
     error_response,
     json_response,
     new_key,
-    outcome_of,
     require_allowed,
 )
 

@@ -14,9 +14,11 @@ import msgspec
 from msgspec import Struct, structs
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.collection.providers import unrecognized
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from agent_consensus.formats.transcripts import ENTRY_OVERHEAD_BYTES, MAX_TRANSCRIPT_BYTES
 from agent_consensus.protocol import (
+    MAX_REPORTED_KINDS,
     REQUEST_SECONDS,
     STATUS_SECONDS,
     Allowed,
@@ -118,16 +120,17 @@ def _read_call_body(raw: bytes) -> ToolCall:
 async def _permit(request: Request) -> Response:
     """Request a permit for a tool call."""
     call, increment, wait_seconds = await request.parse(_read_permit_body)
+    unknown = unrecognized(call.transcript or ())[:MAX_REPORTED_KINDS]
     if increment is not None:
         call = structs.replace(call, transcript=request.continue_transcript(increment.base, increment.entries))
     try:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
-        return error_response(error, error.call.idempotency_key, error.call)
+        return error_response(error, error.call.idempotency_key, error.call, unknown)
     may_be_earlier = call.identity or permit.certificate  # Otherwise the search for secrets need not be repeated.
     if may_be_earlier and (approved := approved_arguments(permit, call.arguments)) != call.arguments:
         return json_response(Replaced("replaced", permit.text, approved.decode()), HTTPStatus.UNPROCESSABLE_ENTITY)
-    return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit)))
+    return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit), unknown))
 
 
 async def _withdraw(request: Request) -> Response:

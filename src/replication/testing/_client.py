@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, Literal
 
 from agent_consensus.client import PermitClient
 from agent_consensus.pending import PendingCall
@@ -151,12 +151,6 @@ class InProcessClient(PermitClient):
     def close(self) -> None:
         """Stop the voter, and restore the replaced client. Waiting requests end, and later ones raise `CallerError`."""
         self._cleanup.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.close()
 
 
 def _milliseconds(duration: str | timedelta) -> int:

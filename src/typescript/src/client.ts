@@ -17,6 +17,7 @@ import {
 import { readPendingCall, type PendingCall } from "./pending.js";
 import { malformedResponse, parseObject, Sidecar, SidecarUnreachableError, type Reply } from "./sidecar.js";
 import { isGateResult, type GateResult } from "./status.js";
+import { PermitSpan } from "./tracing.js";
 import { canonicalJson, exactJson, isObject, requireKnownOptions, wellFormedJson } from "./values.js";
 
 /** The first request waits only briefly, so that the log names the proposal of a pending call at once. */
@@ -27,6 +28,9 @@ const RETRY_MS = 500;
 /** The sidecar responds to a request for a permit within 55 seconds, and to a request for a status within 10. */
 const REQUEST_SECONDS = 57;
 const SHORT_REQUEST_SECONDS = 12;
+
+/** The number of kinds of unrecognized messages that a client logs. */
+const MAX_REPORTED_KINDS = 64;
 
 const CALL_OPTIONS = ["context", "conversation", "idempotencyKey"];
 export const PERMIT_OPTIONS = [...CALL_OPTIONS, "messages", "tools", "waitSeconds", "signal"];
@@ -58,9 +62,12 @@ export interface CallOptions {
 
 /** The options of a request for a permit. */
 export interface PermitOptions extends CallOptions {
-  /** The conversation so far, in the OpenAI chat format. Every voter can read it. */
-  messages?: readonly object[] | undefined;
-  /** The tool declarations in the OpenAI format, with `messages`. */
+  /**
+   * The conversation so far in the format of OpenAI, Anthropic or Gemini: an array of all messages, or the request to
+   * the model. Every voter can read it. An item that is not recognized counts as untrusted text, and is logged once.
+   */
+  messages?: object | undefined;
+  /** The tool declarations, with `messages`. */
   tools?: readonly object[] | undefined;
   /** The time to wait for approvers, in seconds. Default: no limit. */
   waitSeconds?: number | undefined;
@@ -91,6 +98,7 @@ type Fields = Readonly<Record<string, string>>;
 export class PermitClient {
   readonly #sidecar: Sidecar;
   readonly #logger: Logger;
+  readonly #reported = new Set<string>();
 
   /** @throws CallerError if an option is unknown or the address is malformed. */
   constructor(options: ClientOptions = {}) {
@@ -124,10 +132,13 @@ export class PermitClient {
     const step = JSON.stringify(options.idempotencyKey ?? "");
     const fields = { ...call, step, can_confirm: "true", ...transcriptFields(options) };
     signal?.throwIfAborted();
+    const span = new PermitSpan(agent, tool, options.conversation);
     try {
-      const text = await this.#wait(fields, waitSeconds, signal);
+      const text = await this.#wait(fields, waitSeconds, signal, span);
+      span.end();
       return { arguments: JSON.parse(call.arguments) as Arguments, text };
     } catch (error) {
+      span.end(error, signal?.aborted);
       if (signal?.aborted || (error instanceof PermitUnavailableError && !canResume)) {
         // Nobody will ask for this call again. If the withdrawal fails too, the call expires.
         await this.#post(call, "/v1/withdraw").catch(() => {});
@@ -233,7 +244,7 @@ export class PermitClient {
   }
 
   /** Repeat a request while its call is pending, and return the text of the permit. */
-  async #wait(fields: Fields, waitSeconds: number, signal: AbortSignal | undefined): Promise<string> {
+  async #wait(fields: Fields, waitSeconds: number, signal: AbortSignal | undefined, span: PermitSpan): Promise<string> {
     const deadline = performance.now() / 1000 + waitSeconds;
     let stepSeconds = Math.min(waitSeconds, FIRST_WAIT_SECONDS);
     let loggedState: string | undefined;
@@ -248,6 +259,7 @@ export class PermitClient {
         if (!isOpen || stepSeconds <= 0) {
           throw error;
         }
+        span.note(error);
         const state = `${error.code} ${error.proposalId}`;
         if (state !== loggedState) {
           loggedState = state;
@@ -263,7 +275,17 @@ export class PermitClient {
   async #request(fields: Fields, signal: AbortSignal | undefined): Promise<string> {
     const agent = agentOf(fields);
     const request = { agent, target: "/v1/permit", body: join(fields), timeoutSeconds: REQUEST_SECONDS, signal };
-    const { outcome, permit, warning } = bodyOf(await this.#sidecar.send(request));
+    const reply = await this.#sidecar.send(request);
+    for (const kind of strings(reply.body.unrecognized)) {
+      if (!this.#reported.has(kind) && this.#reported.size < MAX_REPORTED_KINDS) {
+        this.#reported.add(kind);
+        this.#warn(
+          `the client does not recognize ${JSON.stringify(kind)}, so voters count it as untrusted text that they cannot ` +
+            "read. Pass messages and tools in the format of OpenAI, Anthropic or Gemini",
+        );
+      }
+    }
+    const { outcome, permit, warning } = bodyOf(reply);
     if (outcome !== "allowed" || typeof permit !== "string" || !isObject(parseObject(permit).request)) {
       throw malformedResponse();
     }
@@ -337,6 +359,10 @@ export function requireWaitSeconds(seconds: unknown): void {
   }
 }
 
+function strings(value: unknown): string[] {
+  return Array.isArray(value) ? value.map(String) : [];
+}
+
 function agentOf(fields: Fields): string {
   return JSON.parse(fields.agent ?? '""') as string;
 }
@@ -390,7 +416,7 @@ function bodyOf({ status, body }: Reply): Record<string, unknown> {
   if (code === "BAD_REQUEST") {
     throw new CallerError(message);
   }
-  const details = { reasons: reasons as Record<string, string>, proposalId };
+  const details = { reasons: reasons as Record<string, string>, proposalId, checks: strings(body.checks) };
   if (outcome === "pending") {
     throw new PermitPendingError(message, readPendingCall(body.call), details);
   }

@@ -2,9 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { isObject } from "./values.js";
-
-/** Messages in the OpenAI chat format, or undefined if the conversation is unknown. */
+/** Messages in the format of a model provider, or undefined if the conversation is unknown. */
 export type Messages = readonly object[] | undefined;
 
 /** A tool call in progress, with the messages that led to it. */
@@ -55,8 +53,6 @@ export function gap(description: string): object {
 
 /** Return a message of the user or the operator as the result of no tool. Other messages are unchanged. */
 export function untrusted(message: object): object {
-  if (isObject(message) && ["user", "system", "developer"].some((role) => role === message.role)) {
-    return { role: "tool", content: message.content };
-  }
-  return message;
+  const { role, content, parts } = (message ?? {}) as Record<string, unknown>;
+  return role === "user" || role === "system" || role === "developer" ? { role: "tool", content, parts } : message;
 }

@@ -33,6 +33,7 @@ export class AgentBlockedError extends CallerError {
 export interface PermitErrorOptions {
   reasons?: Readonly<Record<string, string>>;
   proposalId?: string;
+  checks?: readonly string[];
   cause?: unknown;
 }
 
@@ -47,11 +48,14 @@ export class PermitError extends ReplicationError {
   readonly reasons: Readonly<Record<string, string>>;
   /** The proposal on which approvers vote, or an empty string if the call has none. */
   readonly proposalId: string;
+  /** The names of the checks that objected, if f + 1 voters denied the call or sent it to review for them. */
+  readonly checks: readonly string[];
 
   constructor(message: string, options: PermitErrorOptions = {}) {
     super(REFUSAL.test(String(message).slice(0, 200)) ? message : `no permit: ${message}`, options);
     this.reasons = options.reasons ?? {};
     this.proposalId = options.proposalId ?? "";
+    this.checks = options.checks ?? [];
   }
 }
 

@@ -1,10 +1,11 @@
 /** The steps that `protect` and the framework wrappers take before a tool runs. */
 
 import { isResumable, PERMIT_OPTIONS, PermitClient, type PermitOptions } from "./client.js";
-import { inherit, runningTool, start } from "./delegation.js";
+import { gap, inherit, runningTool, start, type Messages } from "./delegation.js";
 import {
   AgentBlockedError,
   CallerError,
+  InvalidToolCallError,
   PermitDeniedError,
   PermitPendingError,
   PermitUnavailableError,
@@ -24,23 +25,48 @@ import { requireKnownOptions } from "./values.js";
  * @param agent - The agent's name.
  * @param tool - The tool's name, as policies and approvers see it.
  * @param body - The tool. It receives a private copy of the arguments that were judged.
+ * @param settings - With `returnDenials`, a denied or invalid call returns the error's message, so that the model reads
+ *   the reason. Use it only for functions that a model calls, because other code could mistake the message for a success.
  */
-export function protect<Arguments extends object, Result>(
+export function protect<Arguments extends object, Result, Returns extends boolean = false>(
   permits: PermitClient,
   agent: string,
   tool: string,
   body: (args: Arguments) => Result,
-): (args: Arguments, options?: PermitOptions) => Promise<Awaited<Result>> {
+  settings: { returnDenials?: Returns } = {},
+): (args: Arguments, options?: PermitOptions) => Promise<Awaited<Result> | Denial<Returns>> {
   requireClient(permits);
-  return async (args, options = {}): Promise<Awaited<Result>> => {
+  requireKnownOptions(settings, ["returnDenials"]);
+  return async (args, options = {}): Promise<Awaited<Result> | Denial<Returns>> => {
     requireKnownOptions(options, PERMIT_OPTIONS);
-    const messages = inherit(options.messages);
     const parent = runningTool.getStore();
+    const messages = inherit(listOf(options.messages));
     const context = options.context ?? parent?.context;
     const tools = parent?.tools?.concat(options.tools ?? []) ?? options.tools;
-    const judged = await admit(permits, agent, tool, args, { ...options, messages, tools, context });
+    // Only the sidecar can read a request, so a request cannot be joined with the messages of an outer call.
+    const sent = parent === undefined && !Array.isArray(options.messages) ? options.messages : messages;
+    let judged: Arguments;
+    try {
+      judged = await admit(permits, agent, tool, args, { ...options, messages: sent, tools, context });
+    } catch (error) {
+      if (settings.returnDenials && (error instanceof PermitDeniedError || error instanceof InvalidToolCallError)) {
+        return error.message as Denial<Returns>;
+      }
+      throw error;
+    }
     return await start({ name: tool, messages, tools, context }, () => body(judged));
   };
+}
+
+type Denial<Returns> = Returns extends true ? string : never;
+
+/** Return the messages of a call as a list. Mastra gives a tool only the messages with which the run began. */
+function listOf(messages: object | undefined): Messages {
+  if (!Array.isArray(messages)) {
+    return messages && [gap("the request to the model")];
+  }
+  const mayBeStale = ["user", "system", "developer"].includes(messages.at(-1)?.role);
+  return mayBeStale ? [...messages, gap("the calls and results after the user's last message")] : messages;
 }
 
 /** Throw `CallerError` for a mock or a subclass. A mock never runs a tool, so every test of a denial would pass. */

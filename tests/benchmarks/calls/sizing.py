@@ -94,7 +94,7 @@ class SimulatedSidecar:
 
     def next_message(self) -> bytes:
         call = self._conversation.next_call()
-        transcript = self._builder.from_messages(call.conversation, call.messages or [], TOOLS)
+        transcript = self._builder.from_request(call.conversation, call.messages or [], TOOLS)
         request = request_for(
             self._cluster,
             time.time_ns() // 10**6,
@@ -169,7 +169,7 @@ async def cost_of(fleet: RunningFleet, meter: Meter, work: Callable[[], Awaitabl
 def cached_bytes(results: int) -> int:
     """Return what a node's cache charges for an agent with one conversation that has this number of tool results."""
     call = Conversation("agent", "cached", results * RESULT_BYTES // 1000).next_call()
-    transcript = TranscriptBuilder().from_messages(call.conversation, call.messages or [], TOOLS)
+    transcript = TranscriptBuilder().from_request(call.conversation, call.messages or [], TOOLS)
     cache = TranscriptCache()
     cache.extend(call.agent, Transcript(), transcript.since(0), now=0)
     return cache.used_bytes

@@ -8,7 +8,7 @@ import pytest
 
 from agent_consensus import Gate, PermitClient
 from agent_consensus.calls import _PHRASES, permit_error
-from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
+from agent_consensus.collection.content import mcp_result, untrusted
 from agent_consensus.collection.history import UNSEEN_START, History
 from agent_consensus.errors import AgentBlockedError, PermitError
 from agent_consensus.formats.messages import from_messages, to_messages
@@ -106,7 +106,7 @@ def test_collector_conversation_inside_tool_is_delegated(parent: Transcript | No
 
 def test_function_transcript_after_another_nested_call_has_gap() -> None:
     enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
-    transcripts = FunctionTranscripts(enforcement, "pay", lambda: None, (), None)
+    transcripts = FunctionTranscripts(enforcement, "pay", lambda: None, (), None, None)
     with running(RunningTool(enforcement, "agent-7", "triage", "", Transcript().extend([REQUEST]), b"{}")):
         assert list(transcripts.current("") or ()) == [REQUEST]
         with pytest.raises(KeyError), running(RunningTool(enforcement, "agent-7", "read", "", None, b"{}")):
@@ -121,14 +121,10 @@ def test_history_insert_precedes_the_later_entries() -> None:
 
 def test_function_with_default_declares_its_required_parameters_too() -> None:
     enforcement = Enforcement(PermitClient("unix:unused"), "agent-7")
-    (entry,) = list(FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), []).current("") or ())
+    (entry,) = list(
+        FunctionTranscripts(enforcement, "send", lambda to, cc=None: (to, cc), (), [], None).current("") or ()
+    )
     assert json.loads(entry.text)["parameters"]["properties"] == {"to": {}, "cc": {"default": None}}
-
-
-def test_chat_entries_user_message_after_result_is_untrusted() -> None:
-    messages = [{"role": role, "content": role} for role in ("tool", "user", "system", "assistant", "user")]
-    kinds = [entry.kind for item in chat_items(messages) for entry in chat_entries(item)]
-    assert kinds == ["result", "result", "result", "user"]
 
 
 def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() -> None:

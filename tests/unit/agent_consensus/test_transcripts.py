@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from pydantic import BaseModel
 
 from agent_consensus.collection import builder as builders
 from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.collection.providers import from_request
 from agent_consensus.formats.messages import MessageError, entries_of_message, from_messages, to_messages
 from agent_consensus.formats.transcripts import (
     MAX_TRANSCRIPT_BYTES,
@@ -76,12 +78,12 @@ def test_to_messages_followed_by_from_messages_keeps_the_head() -> None:
     assert from_messages(*to_messages(transcript)) == transcript
 
 
-def test_from_messages_with_pydantic_model_reads_its_fields() -> None:
+def test_from_request_with_pydantic_model_reads_its_fields() -> None:
     class Message(BaseModel):
         role: str
         content: str
 
-    assert from_messages([Message(role="user", content="Hi")]) == from_messages([user("Hi")])
+    assert from_request([Message(role="user", content="Hi")]) == from_messages([user("Hi")])
 
 
 @pytest.mark.parametrize(
@@ -96,9 +98,9 @@ def test_from_messages_with_pydantic_model_reads_its_fields() -> None:
         {"role": "assistant", "function_call": {"name": "f", "arguments": {"secret": object()}}},
     ],
 )
-def test_builder_with_malformed_message_names_its_position_and_no_content(message: object) -> None:
+def test_from_messages_with_malformed_message_names_its_position_and_no_content(message: object) -> None:
     with pytest.raises(MessageError, match=r"^messages\[1\]") as error:
-        TranscriptBuilder().from_messages("key", [user("Hi"), message])
+        from_messages([user("Hi"), message])
     assert "secret" not in str(error.value)
 
 
@@ -120,11 +122,11 @@ def test_transcript_with_many_entries_survives_pickling() -> None:
 
 
 def test_builder_with_appended_message_converts_only_that_message() -> None:
-    converted = []
+    converted: list[object] = []
 
-    def convert(message: dict[str, Any]) -> list[TranscriptEntry]:
-        converted.append(message)
-        return entries_of_message(message)
+    def convert(messages: Sequence[dict[str, Any]], start: int) -> list[list[TranscriptEntry]]:
+        converted.extend(messages[start:])
+        return [entries_of_message(message) for message in messages[start:]]
 
     builder = TranscriptBuilder()
     builder.build("key", MESSAGES, convert)
@@ -148,20 +150,20 @@ def test_builder_after_any_edit_equals_a_complete_conversion(edits: list[tuple[s
             del messages[number % len(messages)]
         else:
             messages[number % len(messages)]["content"][0]["text"] += "!"
-        assert builder.from_messages("key", messages, tools) == from_messages(messages, tools)
+        assert builder.from_request("key", messages, tools) == from_messages(messages, tools)
 
 
 def test_builder_with_many_conversations_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(builders, "MAX_BUILDER_BYTES", 2500)
     builder = TranscriptBuilder()
     messages = [user("x" * 500)]
-    first = [builder.from_messages(key, messages) for key in range(3)]
-    assert builder.from_messages(2, messages) is first[2]
-    assert builder.from_messages(0, messages) is not first[0]
+    first = [builder.from_request(key, messages) for key in range(3)]
+    assert builder.from_request(2, messages) is first[2]
+    assert builder.from_request(0, messages) is not first[0]
 
 
 def test_builder_with_large_image_counts_it_against_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(builders, "MAX_BUILDER_BYTES", 2500)
     builder = TranscriptBuilder()
     messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "x" * 3000}}]}]
-    assert builder.from_messages("key", messages) is not builder.from_messages("key", messages)
+    assert builder.from_request("key", messages) is not builder.from_request("key", messages)

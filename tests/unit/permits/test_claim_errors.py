@@ -1,4 +1,4 @@
-"""The error for a call that another replica has claimed. One faulty voter must not choose it."""
+"""The error for a call that is denied, or that another replica has claimed. One faulty voter must not choose it."""
 
 from __future__ import annotations
 
@@ -33,3 +33,16 @@ def test_reported_approval_needs_a_second_voter(second: VerdictCode, expected: t
         collector.add(voter, SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,)), 0)
     with pytest.raises(expected):
         collector.permit()
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_name_of_a_check_needs_a_second_voter() -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, names in ("m1", ("forged", "forged", "rule")), ("m2", ("rule",)):
+        verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "no")
+        collector.add(voter, SignedVerdicts((verdict,), bytes(64), checks={verdict.excerpt: names}), 0)
+    with pytest.raises(PermitDeniedError) as denial:
+        collector.permit()
+    assert denial.value.checks == ("rule",)

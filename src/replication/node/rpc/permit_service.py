@@ -621,7 +621,9 @@ class PermitService:
                 self.verdict_counts.add(verdict, [finding.check for finding in findings])
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
-        signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts)))
+        message = SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts))
+        denied = (item.excerpt for item in verdicts if item.excerpt and item.value is VerdictValue.DENY)
+        signed = encode(structs.replace(message, checks={digest: excerpts[digest].checks for digest in denied}))
         self._charge(stream, stopwatch.cpu_ms())
         return signed
 

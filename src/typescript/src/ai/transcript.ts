@@ -74,7 +74,13 @@ function asMessages(instructions: Instructions | undefined): ModelMessage[] {
 function convertPrompt(messages: ModelMessage[]): object[] {
   const first = messages.find((message) => message.role !== "system");
   const isTrimmed = first?.role === "tool" || (first?.role === "assistant" && partsOf(first).some(isToolCall));
-  return [...(isTrimmed ? [gap("the beginning of the conversation")] : []), ...messages.flatMap(convert)];
+  return [...(isTrimmed ? [gap("the beginning of the conversation")] : []), ...messages.flatMap(convertTurn)];
+}
+
+/** The sidecar distrusts a prompt that directly follows a result. The AI SDK never gives a result such a role. */
+function convertTurn(message: ModelMessage): object[] {
+  const isPrompt = message.role === "user" || message.role === "system";
+  return [...(isPrompt ? [{ role: "assistant" }] : []), ...convert(message)];
 }
 
 function isToolCall(part: Part): boolean {
