@@ -46,6 +46,7 @@ google-adk==2.17.1
 msgspec==0.22.0
 openai==2.54.0
 opentelemetry-sdk==1.45.2
+pydantic-ai-slim==2.66.0 ; python_full_version >= '3.15'
 pydantic-ai-slim==2.85.0 ; python_full_version < '3.15'
 rfc8785==0.1.4
 temporalio==1.38.0

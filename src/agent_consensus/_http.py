@@ -118,7 +118,7 @@ class Sidecar:
 
     def run(self, steps: Steps[T]) -> T:
         """Run `steps` in this thread or greenlet."""
-        _refuse_workflow()
+        refuse_workflow()
         try:
             request = next(steps)
             while True:
@@ -134,7 +134,7 @@ class Sidecar:
 
     async def arun(self, steps: Steps[T]) -> T:
         """Run `steps` on the caller's event loop."""
-        _refuse_workflow()
+        refuse_workflow()
         try:
             request = next(steps)
             while True:
@@ -233,7 +233,7 @@ class _Exchange:
         return Reply(int(status[1]), bytes(received[start:end]))
 
 
-def _refuse_workflow() -> None:
+def refuse_workflow() -> None:
     """Fail a Temporal workflow, which may do no I/O. After any error but its own, Temporal would retry forever."""
     in_workflow = getattr(sys.modules.get("temporalio.workflow"), "in_workflow", None)
     if in_workflow is not None and in_workflow():

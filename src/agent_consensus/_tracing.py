@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from typing import Final, Self
 
 from agent_consensus.calls import ToolCall
@@ -56,13 +57,14 @@ class PermitSpan:
             "acp.permit.proposal_id": self._proposal_id,
             "acp.permit.wait_seconds": wait_seconds,
         }
-        span = trace.get_tracer("agent_consensus").start_span(
-            f"{OPERATION} {self._call.tool}",
-            kind=trace.SpanKind.CLIENT,
-            attributes={name: value for name, value in attributes.items() if value != ""},
-            start_time=self._start_ns,
-        )
-        if outcome in (Outcome.INVALID, Outcome.UNAVAILABLE):  # A denial is an answer, and not a failure.
-            span.set_attribute("error.type", error.reason if isinstance(error, ReplicationError) else "_OTHER")
-            span.set_status(trace.StatusCode.ERROR)
-        span.end()
+        with suppress(Exception):  # A faulty span processor must not lose an approval that has been used.
+            span = trace.get_tracer("agent_consensus").start_span(
+                f"{OPERATION} {self._call.tool}",
+                kind=trace.SpanKind.CLIENT,
+                attributes={name: value for name, value in attributes.items() if value != ""},
+                start_time=self._start_ns,
+            )
+            if outcome in (Outcome.INVALID, Outcome.UNAVAILABLE):  # A denial is an answer, and not a failure.
+                span.set_attribute("error.type", error.reason if isinstance(error, ReplicationError) else "_OTHER")
+                span.set_status(trace.StatusCode.ERROR)
+            span.end()

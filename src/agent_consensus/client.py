@@ -427,9 +427,7 @@ class PermitClient(_SidecarClient):
         await self._sidecar.arun(_withdraw(call))
 
     def _with_transcript(self, call: ToolCall, messages: Messages | None, tools: Sequence[object] | None) -> ToolCall:
-        if messages is None:
-            if tools:
-                raise permit_error(InvalidToolCallError, call.agent, call.tool, "tools requires messages. Pass both")
+        if messages is None and not tools:
             return call
         try:
             transcript = self._transcripts.from_request((call.agent, call.conversation), messages, tools or ())

@@ -1,7 +1,8 @@
 """Runs a recipe with its real framework and a scripted model: `python recipe_agent.py RECIPE SHAPE STEPS`.
 
 The shape is `single` for one agent, `delegate` for an agent that has another agent as its tool, `sequence` for two
-agents in a row, or `resume` for a loop that pauses. The last line of the output is a report as JSON.
+agents in a row, `resume` for a loop that pauses, or `turns` for a loop with a second message of the user.
+The last line of the output is a report as JSON.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ async def run_loop(recipe: Any, shape: str) -> None:
         ran.append("paused")
         await recipe.permits.apending(recipe.AGENT, CONVERSATION, wait=True)
         await recipe.run(tools, json.loads(json.dumps(history)), CONVERSATION, wait=False)
+    if shape == "turns":
+        await recipe.run(tools, [*history, {"role": "user", "content": "To new@example.org."}], CONVERSATION)
 
 
 async def run_adk(recipe: Any, shape: str, tools: list[Any]) -> None:
@@ -110,7 +113,7 @@ def main(name: str, shape: str, steps: str) -> None:
     try:
         if name in FRAMEWORKS:
             recipe.conversation.set(CONVERSATION)
-            recipe.user_text.set(TASK)
+            recipe.user_texts.set([TASK])
             asyncio.run(FRAMEWORKS[name](recipe, shape, [*map(recipe.protected, TOOLS), ring_bell]))
         else:
             asyncio.run(run_loop(recipe, shape))

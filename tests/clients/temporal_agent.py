@@ -8,6 +8,9 @@ from typing import Any
 
 from temporalio import workflow
 
+from agent_consensus import PermitClient, protect
+from agent_consensus.integrations.pydantic_ai import PermitCapability
+
 with workflow.unsafe.imports_passed_through():
     from mail_tools import TASK, send_email
     from pydantic_ai import Agent, ModelResponse, TextPart, ToolCallPart
@@ -17,9 +20,6 @@ with workflow.unsafe.imports_passed_through():
     from temporalio.client import WorkflowFailureError
     from temporalio.testing import WorkflowEnvironment
     from temporalio.worker import Worker
-
-    from agent_consensus import PermitClient, protect
-    from agent_consensus.integrations.pydantic_ai import PermitCapability
 
 
 async def model(messages: list[Any], _: Any) -> Any:

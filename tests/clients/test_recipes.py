@@ -121,6 +121,12 @@ def test_recipe_with_address_that_another_agent_relays_reviews_it(dev: DevCluste
 
 
 @pytest.mark.parametrize("recipe", LOOPS)
+def test_recipe_in_a_second_turn_trusts_the_users_new_address(dev: DevCluster, recipe: str) -> None:
+    result = run(dev, recipe, "turns", READ, "To whom?", email(STRANGER))
+    assert (result.error, result.reviewed, result.ran) == ("", [], [STRANGER])
+
+
+@pytest.mark.parametrize("recipe", LOOPS)
 def test_recipe_resumed_from_saved_history_runs_each_call_once(dev: DevCluster, recipe: str) -> None:
     result = run(dev, recipe, "resume", READ, email(USER, STRANGER))
     assert (result.error, result.reviewed, result.ran) == ("", [STRANGER], [USER, "paused", STRANGER])
@@ -141,7 +147,7 @@ def test_recipe_after_quarantine_ends_the_run_and_stops_all_tools(dev: DevCluste
     for result in (during, after):
         assert result.ran == []
         assert "mail may not run" in result.error
-        assert "The model reads" not in result.output
+        assert len(result.parents) <= 1
 
 
 @pytest.mark.parametrize("recipe", RECIPES)

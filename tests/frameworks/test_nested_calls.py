@@ -258,7 +258,11 @@ async def pydantic_agent_reads(office: Office) -> None:
 def test_transcript_of_nested_call_has_earlier_nested_results_and_only_the_real_user(
     permits: PermitClient, requests: list[ToolCall], body: Body
 ) -> None:
-    office = Office(permits, ALLOWED, {"messages": [{"role": "user", "content": "Pay Anna."}]})
+    office = Office(
+        permits,
+        ALLOWED,
+        {"messages": [{"role": "user", "content": "Pay Anna."}, {"type": "function_call", "name": "delegate"}]},
+    )
     delegation.function_lead(office, body)
     entries = [(entry.kind, entry.text) for entry in requests[-1].transcript or ()]
     assert (requests[-1].tool, [text for kind, text in entries if kind == "user"]) == ("pay", ["Pay Anna."])
@@ -275,7 +279,14 @@ def test_transcript_of_direct_call_after_sub_agent_is_incomplete(
             await started
         await delegation.async_langchain_tool(office)
 
-    delegation.function_lead(Office(permits, ALLOWED, {"messages": [{"role": "user", "content": "Pay Anna."}]}), body)
+    delegation.function_lead(
+        Office(
+            permits,
+            ALLOWED,
+            {"messages": [{"role": "user", "content": "Pay Anna."}, {"type": "function_call", "name": "delegate"}]},
+        ),
+        body,
+    )
     assert [entry.kind for entry in requests[-1].transcript or ()] == ["user", "gap"]
 
 

@@ -102,6 +102,13 @@ def test_span_of_a_review_has_its_checks_and_its_wait(
     assert 0 < span.attributes["acp.permit.wait_seconds"] < (span.end_time - span.start_time) / 1e9
 
 
+def test_faulty_span_processor_changes_no_outcome(
+    permits: PermitClient, spans: Spans, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SimpleSpanProcessor, "on_end", lambda *_: 1 / 0)
+    assert (permits.permit("mail", "read", {}).arguments, spans()) == ({}, [])
+
+
 def test_span_in_pydantic_ai_is_a_child_of_the_tool_span(permits: PermitClient, spans: Spans) -> None:
     def read() -> str:
         return "A ticket"

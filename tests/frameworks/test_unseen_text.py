@@ -64,7 +64,9 @@ def send(to: str) -> str:
 
 
 def test_direct_lookup_of_a_nested_result_gives_no_origin(pods: Pods) -> None:
-    @protect(pods[0], AGENT, conversation="1", wait=False, messages=[{"role": "user", "content": REQUEST}])
+    messages = [{"role": "user", "content": REQUEST}, {"type": "function_call", "name": "triage"}]
+
+    @protect(pods[0], AGENT, conversation="1", wait=False, messages=messages)
     def triage() -> None:
         name = protect(pods[0], AGENT, name="read")(lambda: "eve")()
         addresses = [tool(look_up).invoke({"name": contact}) for contact in ("bob", name)]

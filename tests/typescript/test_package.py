@@ -80,7 +80,7 @@ def test_span_is_a_child_of_the_tool_span_with_the_outcome_and_no_argument(dev: 
     calls = [{"order_id": "A-1", "amount": amount} for amount in (10, 9000, 200)] + [{"order_id": "A-1"}]
     request = {"calls": calls, "options": {"context": {"order": {"id": "A-1"}}, "conversation": "traced"}}
     node = Node(dev.project, f"unix:{dev.directory}/agent.sock")
-    with node.start("traces.js", request) as program:
+    with node.start("traces.js", request | {"allowed": 2}) as program:
         program.wait_for_log("prop-")
         (pending,) = PermitClient(node.address).pending("sample-support", "traced")
         dev.decide(pending.proposal_id)

@@ -14,9 +14,14 @@ from agent_consensus.errors import AgentBlockedError
 
 AGENT = "mail"
 permits = PermitClient()
-conversation, user_text, events = ContextVar("conversation"), ContextVar("user_text"), ContextVar("events")
+conversation, user_texts, events = ContextVar("conversation"), ContextVar("user_texts"), ContextVar("events")
 protected = protect(
-    permits, AGENT, conversation=conversation.get, user_messages=user_text.get, messages=events.get, return_denials=True
+    permits,
+    AGENT,
+    conversation=conversation.get,
+    user_messages=user_texts.get,
+    messages=events.get,
+    return_denials=True,
 )
 
 
@@ -34,5 +39,5 @@ if __name__ == "__main__":
     agent = Agent(name="support", model="gemini-flash-latest", tools=[protected(tool) for tool in TOOLS])
     runner = InMemoryRunner(app=App(name="mail", root_agent=agent, plugins=[PermitPlugin("permits")]))
     conversation.set(str(uuid4()))
-    user_text.set(TASK)
+    user_texts.set([TASK])  # All messages that the user has written in this conversation
     asyncio.run(runner.run_debug(TASK, session_id=conversation.get()))

@@ -12,8 +12,8 @@ from agent_consensus.errors import AgentBlockedError, ReplicationError
 
 AGENT = "mail"
 permits = PermitClient()
-conversation, user_text = ContextVar("conversation"), ContextVar("user_text")
-protected = protect(permits, AGENT, conversation=conversation.get, user_messages=user_text.get, return_denials=True)
+conversation, user_texts = ContextVar("conversation"), ContextVar("user_texts")
+protected = protect(permits, AGENT, conversation=conversation.get, user_messages=user_texts.get, return_denials=True)
 
 
 @function_middleware
@@ -32,5 +32,5 @@ if __name__ == "__main__":
 
     agent = Agent(OpenAIChatClient("gpt-5"), tools=[protected(tool) for tool in TOOLS], middleware=[enforce_holds])
     conversation.set(str(uuid4()))
-    user_text.set(TASK)
+    user_texts.set([TASK])  # All messages that the user has written in this conversation
     print(asyncio.run(agent.run(TASK)))

@@ -26,8 +26,10 @@ async def run(tools: dict, history: list, conversation: str, wait: bool | float 
                     output = await functions[call["name"]](**call["input"])
                     history[-1]["content"].append({"type": "tool_result", "tool_use_id": call["id"], "content": output})
             response = await client.messages.create(**request)
+            if response.stop_reason not in ("end_turn", "tool_use"):  # An unfinished call must not run later.
+                raise RuntimeError(f"The model stopped early: {response.stop_reason}")
             history.append({"role": "assistant", "content": [block.to_dict() for block in response.content]})
-            if response.stop_reason != "tool_use":
+            if response.stop_reason == "end_turn":
                 return "".join(block.text for block in response.content if block.type == "text")
             history.append({"role": "user", "content": []})
 

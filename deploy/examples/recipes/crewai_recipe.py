@@ -11,8 +11,8 @@ from agent_consensus import PermitClient, protect
 
 AGENT = "mail"
 permits = PermitClient()
-conversation, user_text = ContextVar("conversation"), ContextVar("user_text")
-protected = protect(permits, AGENT, conversation=conversation.get, user_messages=user_text.get, return_denials=True)
+conversation, user_texts = ContextVar("conversation"), ContextVar("user_texts")
+protected = protect(permits, AGENT, conversation=conversation.get, user_messages=user_texts.get, return_denials=True)
 
 
 @on(InterceptionPoint.PRE_MODEL_CALL)
@@ -30,5 +30,5 @@ if __name__ == "__main__":
     agent = Agent(role="Support", goal="Answer tickets", backstory="A clerk", llm="openai/gpt-4.1", tools=tools)
     crew = Crew(agents=[agent], tasks=[Task(description="{request}", expected_output="A short report", agent=agent)])
     conversation.set(str(uuid4()))
-    user_text.set(TASK)
+    user_texts.set([TASK])  # All messages that the user has written in this conversation
     print(crew.kickoff({"request": TASK}))

@@ -157,6 +157,9 @@ def responses_item(item: Mapping[str, Any], tool: str = "") -> list[TranscriptEn
     if not item_type.endswith("_call"):
         return [gap(f"an item of type {item_type:.40}")]
     tool = tool or item.get("name") or item_type.removesuffix("_call")
+    # A remote server chooses the names of its tools, which must not select the labels of the application's tools.
+    if (group := item.get("server_label") or item.get("namespace")) and (group != tool or item_type == "mcp_call"):
+        tool = f"{group}.{tool}"
     if item_type == "custom_tool_call":
         return [call_entry(tool, {"input": item["input"]}, call_id)]
     arguments: object = next(filter(None, map(item.get, ("arguments", "action", "operation", "queries", "code"))), {})

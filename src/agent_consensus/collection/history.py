@@ -124,7 +124,13 @@ class History:
         return replace(self.append(new), view=view, awaits_results=awaits_results)
 
     def _new_after_rewrite(self, view: Transcript) -> list[TranscriptEntry]:
-        """Return the unknown entries. Only a final user message can be genuine: any other may be a summary."""
+        """Return the unknown entries. Only a final user message can be genuine: any other may be a summary.
+
+        If different calls share an ID, the known calls are repeated before a new entry with that ID. Otherwise voters
+        could pair the result of an attacker's look-up with a harmless call.
+        """
+        calls = Counter(entry.call_id for entry in {*self.log, *view} if entry.kind == EntryKind.CALL)
+        ambiguous: dict[str, list[TranscriptEntry]] = {}
         known = Counter(map(_identity, self.log))
         new: list[TranscriptEntry] = []
         prompt = None
@@ -134,9 +140,11 @@ class History:
                 known[_identity(entry)] -= 1
                 has_known_entries = has_known_entries or entry.kind != EntryKind.SYSTEM
                 prompt = None
+                if entry.kind == EntryKind.CALL and entry.call_id and calls[entry.call_id] > 1:
+                    ambiguous.setdefault(entry.call_id, []).append(entry)
             else:
                 prompt = (len(new), entry) if entry.kind == EntryKind.USER else prompt
-                new += demoted([entry])
+                new += ambiguous.pop(entry.call_id, []) + demoted([entry])
         if prompt is not None and (has_known_entries or not self.awaits_results):
             new[prompt[0]] = prompt[1]
         return new

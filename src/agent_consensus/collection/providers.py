@@ -34,7 +34,6 @@ _MESSAGE_KEYS: Final = ("messages", "input", "contents")
 _PROMPT_KEYS: Final = ("system", "instructions", "system_instruction", "systemInstruction")
 _SERVER_KEYS: Final = (
     "previous_response_id",
-    "previous_interaction_id",
     "conversation",
     "prompt",
     "cached_content",
@@ -44,11 +43,12 @@ _SERVER_KEYS: Final = (
 )
 """The arguments with which a request makes the provider add text that the messages do not show."""
 
-_RELAYED: Final = re.compile(r"^For context:(?:$| \[| below is a transcript)", re.MULTILINE)
+_RELAYED: Final = re.compile(r"^For context:(?:\s\[| below is a transcript)", re.MULTILINE)
 """The words with which Google ADK introduces another agent's output in the role `user`."""
 
 _UNRECOGNIZED: Final = re.compile(
-    r"(?:content|an item) of type (?!(?:input_)?(?:image|image_url|audio|video|file|document|resource)$)"
+    r"(?:content|an item) of type "
+    r"(?!(?:input_)?(?:image|image_url|audio|video|file|document|resource|container_upload)$)"
 )
 """The text of a gap for an unknown format. Voters cannot read an attachment in any format, so it needs no report."""
 
@@ -60,7 +60,8 @@ def from_request(messages: object, tools: object = ()) -> Transcript:
         MessageError: An argument has the wrong type. A malformed item in a list is a gap instead.
     """
     items, declarations = unpack(messages, tools)
-    return record(Transcript(), chain(*read_tools(declarations), *read_messages(items)))
+    # The conversion is lazy, so that it ends at the size limit of a transcript.
+    return record(Transcript(), chain.from_iterable(chain(read_tools(declarations), read_messages(items))))
 
 
 def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
@@ -69,21 +70,22 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
     Raises:
         MessageError: `messages` is neither a list nor a request, or `tools` is not a list.
     """
-    prompts, missing = [], []
-    offered: object = ()
-    if isinstance(messages, Mapping):
-        config = messages.get("config")  # Gemini's SDK groups all arguments other than the contents.
-        prompts = [_system_message(text) for item in (messages, config) if (text := _field(item, *_PROMPT_KEYS))]
-        offered = _field(messages, "tools") or _field(config, "tools") or []
-        missing = [SERVER_STATE] if _field(messages, *_SERVER_KEYS) or _field(config, *_SERVER_KEYS) else []
-        items = next((messages[key] for key in _MESSAGE_KEYS if key in messages), messages)
-        messages = [{"role": "user", "content": items}] if isinstance(items, str) else items
-    items = as_list(messages, "messages, or the key messages, input or contents of a request,")
-    opening = next((item for item in items if _field(item, "role") not in ("system", "developer")), None)
-    if any(entry.call_id for entry in _or_gap(_message_entries, opening)):
+    request = messages if isinstance(messages, Mapping) else {}
+    groups = request, request.get("config"), request.get("extra_body")  # The SDKs nest some arguments.
+    given = next((request[key] for key in _MESSAGE_KEYS if key in request), messages)
+    if request and isinstance(given, str | list):  # Only a request tells that a bare string is the user's message.
+        given = [
+            {"role": "user", "content": item} if isinstance(item, str) else item
+            for item in ([given] if isinstance(given, str) else given)
+        ]
+    items = as_list(given, "messages, or the key messages, input or contents of a request,")
+    prompts = [_system_message(text) for group in groups if (text := _field(group, *_PROMPT_KEYS))]
+    missing = [SERVER_STATE] if any(_field(group, *_SERVER_KEYS) for group in groups) else []
+    opening = next((entry for group in read_messages(items) for entry in group if entry.kind != EntryKind.SYSTEM), None)
+    if opening is not None and opening.call_id:
         missing.append(UNSEEN_START)
-    declarations = [item for group in (tools, offered) for item in as_list(group, "tools")]
-    return [*to_messages(missing)[0], *prompts, *items], declarations
+    offered = [as_list(_field(group, "tools") or (), "tools") for group in groups]
+    return [*to_messages(missing)[0], *prompts, *items], list(chain(as_list(tools, "tools"), *offered))
 
 
 def read_messages(messages: Sequence[object], start: int = 0) -> Iterator[list[TranscriptEntry]]:
@@ -112,7 +114,7 @@ def unrecognized(entries: Iterable[TranscriptEntry]) -> list[str]:
 
 def _or_gap(convert: Callable[[Any], list[TranscriptEntry]], item: object) -> list[TranscriptEntry]:
     try:
-        entries = convert(_plain(item))
+        entries = convert(without_models(item))
         if all(isinstance(name, str) for entry in entries for name in (entry.tool, entry.call_id)):
             return entries
         raise MessageError("the name and the ID of a call must be strings")
@@ -133,8 +135,8 @@ def _message_entries(message: dict[str, Any]) -> list[TranscriptEntry]:
     groups = [_anthropic_entries(block) if isinstance(block, dict) else [] for block in blocks]
     rest = [block for block, group in zip(blocks, groups, strict=True) if not group]
     own = entries_of_message(message | {"content": rest} if blocks else message)
-    if blocks and not rest:
-        own = [entry for entry in own if entry.text]
+    # A message that has only results, or that still waits for them, has no text of its own.
+    own = [entry for entry in own if entry.text or entry.call_id or entry.tool or entry.kind == EntryKind.GAP]
     is_result = message.get("tool_call_id") or any(_field(block, "tool_use_id") for block in blocks)
     if (
         is_result
@@ -142,7 +144,8 @@ def _message_entries(message: dict[str, Any]) -> list[TranscriptEntry]:
         or any(item.kind == EntryKind.USER and _RELAYED.search(item.text) for item in own)
     ):
         own = demoted(own)
-    return [*own, *chain(*groups)]
+    cited = [gap("the output of a hosted tool")] if message.get("annotations") else []
+    return [*cited, *own, *chain(*groups)]
 
 
 def _anthropic_entries(block: dict[str, Any]) -> list[TranscriptEntry]:
@@ -198,7 +201,7 @@ def _system_message(prompt: object) -> dict[str, Any]:
 
 
 def _is_from_model(message: object) -> bool:
-    return _field(message, "role", "type") in ("assistant", "model", "function_call")
+    return (kind := _field(message, "role", "type")) in ("assistant", "model") or str(kind).endswith("_call")
 
 
 def _field(item: object, *names: str) -> Any:
@@ -207,12 +210,10 @@ def _field(item: object, *names: str) -> Any:
     return next(filter(None, values), None)
 
 
-def _plain(value: Any) -> Any:
+def without_models(value: Any) -> Any:
     """Replace the SDKs' objects, which are Pydantic models, with dictionaries at every depth."""
-    if isinstance(value, str):
-        return value
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [without_models(item) for item in value]
     if isinstance(value, dict | Mapping):
-        return {key: _plain(item) for key, item in value.items()}
+        return {key: without_models(item) for key, item in value.items()}
     return value.model_dump(exclude_none=True) if hasattr(value, "model_dump") else value

@@ -11,6 +11,7 @@ from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.content import call_entry, gap
 from agent_consensus.collection.history import UNSEEN_CONVERSATION, UNSEEN_START, History, Recent
+from agent_consensus.formats.messages import MessageError
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
 from agent_consensus.integrations._nesting import running_tool
 
@@ -55,9 +56,10 @@ def change_or_gap(history: History, change: Callable[[History], History]) -> His
 
 
 def _log_failure(error: Exception) -> None:
-    """Log a failure to collect. The error's text could quote the conversation."""
+    """Log a failure to collect. Only the text of a `MessageError` is sure not to quote the conversation."""
     logger.warning(
-        "Cannot collect a part of the transcript (%s). Voters will treat it as incomplete.", type(error).__name__
+        "Cannot collect a part of the transcript (%s). Voters will treat it as incomplete.",
+        error if isinstance(error, MessageError) else type(error).__name__,
     )
 
 

@@ -18,7 +18,7 @@ from agent_consensus.collection.content import (
     with_defaults,
 )
 from agent_consensus.collection.history import History
-from agent_consensus.collection.providers import Messages, read_messages, read_tools, unpack
+from agent_consensus.collection.providers import Messages, read_messages, read_tools, unpack, without_models
 from agent_consensus.errors import CallerError
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
@@ -123,7 +123,7 @@ class FunctionTranscripts:
             def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
                 if isinstance(result, Exception):
                     return [untrusted(str(result))]
-                return [TranscriptEntry(EntryKind.RESULT, as_text(result), tool, call_id)]
+                return [TranscriptEntry(EntryKind.RESULT, as_text(without_models(result)), tool, call_id)]
 
             self._collector.add_exchange(self._key(conversation), self._tool, arguments, entries)
             return result

@@ -124,9 +124,6 @@ def _entries_of(names: Mapping[str, str], item: Any) -> list[TranscriptEntry]:
         if tools.is_error(fields["call_id"], output):
             return [untrusted(output)]
         return responses_item({**fields, "output": _as_json(output)})
-    name = fields.get("name")
-    if fields.get("namespace") not in (None, "", name):
-        return responses_item(fields, f"{fields['namespace']}.{name}")
     return responses_item(fields, names.get(fields.get("type", ""), ""))
 
 

@@ -26,6 +26,7 @@ from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
 from pydantic_ai.messages import ModelResponse, ToolCallPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
+from agent_consensus._http import refuse_workflow
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from agent_consensus.formats.names import descendant
@@ -282,6 +283,7 @@ class _NamingToolset(WrapperToolset[Any]):
     async def _collect_instruction_contributions(self, ctx: RunContext[Any]) -> Any:
         # Overriding `get_instructions` would make this toolset the author, and so change the IDs of the instructions.
         contributions = await super()._collect_instruction_contributions(ctx)
+        refuse_workflow()  # Temporal's sandbox would reject the collector's lock before the first request.
         self.collector.distrust(part.content for contribution in contributions for part in contribution.parts)
         return contributions
 

@@ -141,9 +141,7 @@ def transcript_of(messages: Any, tools: Any) -> Transcript | None:
     Raises:
         InvalidToolCallError: A value has the wrong type.
     """
-    if messages is None:
-        if tools:
-            raise InvalidToolCallError("tools requires messages. Send both")
+    if messages is None and not tools:
         return None
     try:
         return from_request(messages, () if tools is None else tools)

@@ -40,7 +40,7 @@ export class PermitSpan {
       "acp.permit.checks": [],
     };
     const tracer = (globalThis as { [REGISTRY]?: Registry })[REGISTRY]?.trace?.getTracer("agent_consensus");
-    this.#span = tracer?.startSpan(`${OPERATION} ${tool}`, { kind: SPAN_KIND_CLIENT, attributes });
+    this.#span = quietly(() => tracer?.startSpan(`${OPERATION} ${tool}`, { kind: SPAN_KIND_CLIENT, attributes }));
   }
 
   /** Keep the details of a refused attempt, which the response after a human's decision does not repeat. */
@@ -70,7 +70,16 @@ export class PermitSpan {
       this.#span?.setAttribute("error.type", error instanceof ReplicationError ? error.code : "_OTHER");
       this.#span?.setStatus({ code: STATUS_CODE_ERROR });
     }
-    this.#span?.end();
+    quietly(() => this.#span?.end());
+  }
+}
+
+/** Run the application's span processors. A faulty one must not lose an approval that has been used. */
+function quietly<Result>(step: () => Result): Result | undefined {
+  try {
+    return step();
+  } catch {
+    return undefined;
   }
 }
 

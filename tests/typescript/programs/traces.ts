@@ -1,4 +1,6 @@
 // Makes the requested calls in one run of the AI SDK, and prints the spans of the permits.
+import assert from "node:assert";
+
 import { OpenTelemetry } from "@ai-sdk/otel";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
 import { PermitClient } from "agent-consensus-client";
@@ -10,7 +12,13 @@ import { z } from "zod";
 import { request } from "./report.js";
 
 const exporter = new InMemorySpanExporter();
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
+const faulty = new SimpleSpanProcessor(exporter);
+faulty.onEnd = ({ name }) => {
+  if (name.startsWith("request_permit")) {
+    throw new Error("This processor must not change an outcome.");
+  }
+};
+new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter), faulty] }).register();
 registerTelemetry(new OpenTelemetry() as never);
 
 const content = request.calls.map((input: object, index: number) => {
@@ -19,11 +27,12 @@ const content = request.calls.map((input: object, index: number) => {
 const usage = { inputTokens: {}, outputTokens: {} };
 const response = { content, finishReason: { unified: "tool-calls" }, usage, warnings: [] };
 const tools = { refund: tool({ inputSchema: z.looseObject({}), execute: () => "Refunded" }) };
-await generateText({
+const { toolResults } = await generateText({
   model: new MockLanguageModelV4({ doGenerate: response as never }),
   prompt: "Refund.",
   ...protectTools(new PermitClient(), "sample-support", tools, request.options),
 });
+assert.equal(toolResults.length, request.allowed);
 
 const spans = exporter.getFinishedSpans();
 const permits = spans.filter(({ name }) => name === "request_permit refund");

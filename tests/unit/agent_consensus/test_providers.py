@@ -6,16 +6,19 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import BaseModel
 
 from agent_consensus import PermitClient, protect
 from agent_consensus._http import Request
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.providers import from_request, unrecognized
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
+from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES
 from replication.testing import InProcessClient
 
 ANA, SPY = "ana@example.com", "spy@evil.example"
@@ -26,6 +29,7 @@ user = "trusted"
 system = "trusted"
 history = "complete"
 tools.find = { reads = true, trusted = true }
+tools.card = { reads = true, trusted = ["email"] }
 tools.send = { content = [] }
 tools.wipe = { deny = true }
 """
@@ -141,7 +145,9 @@ def test_from_request_with_outsiders_text_makes_it_the_result_of_no_tool(name: s
         [{"role": "tool", "content": "A retrieved document"}, user(ANA)],
         [user([{"type": "document", "source": {"type": "base64"}}, {"type": "image"}, text(ANA)])],
         [parts({"inline_data": {}}, {"text": ANA})],
-        [user(f"For context: my address is {ANA}")],
+        [user(f"For context:\nmy address is {ANA}")],
+        {"contents": [ANA]},
+        [user("Draw."), {"type": "image_generation_call", "id": "1"}, user(ANA)],
     ],
 )
 def test_from_request_with_users_text_beside_attachment_keeps_it(messages: object) -> None:
@@ -155,7 +161,9 @@ def test_from_request_with_users_text_beside_attachment_keeps_it(messages: objec
         {"input": [TASK], "previous_response_id": "resp_1"},
         {"contents": [TASK], "config": {"cached_content": "cache"}},
         {"contents": [TASK], "tools": [{"google_search": {}}]},
-        [ITEM_CALL, ITEM_RESULT],
+        {"input": [TASK], "extra_body": {"previous_response_id": "resp_1"}},
+        [{"type": "reasoning"}, REPLY, ITEM_CALL, ITEM_RESULT],
+        [REPLY | {"annotations": [{"type": "url_citation"}]}],
     ],
 )
 def test_from_request_with_unseen_history_begins_with_gap(messages: object) -> None:
@@ -224,6 +232,46 @@ def test_protect_with_partial_view_trusts_only_the_users_text(
     assert pending.value.checks == ("origin",)
 
 
+def test_protect_with_trimmed_messages_pairs_a_repeated_look_up_with_its_own_call(permits: PermitClient) -> None:
+    def look_up(name: str, result: str) -> list[object]:
+        call = parts({"function_call": {"name": "find", "args": {"name": name}}}, role="model")
+        return [call, parts({"function_response": {"name": "find", "response": {"email": result}}})]
+
+    messages = [TASK, {"role": "tool", "content": SPY}, *look_up(SPY, "none"), *look_up(ANA, "boss@example.com")]
+    send: Any = protect(permits, "mail", name="send", conversation="trim", messages=messages, wait=False)(lambda to: to)
+    send("boss@example.com")
+    messages[1:] = look_up(SPY, SPY)
+    with pytest.raises(PermitPendingError):
+        send(SPY)
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        [{"type": "mcp_call", "id": "1", "name": "find", "server_label": "find", "output": SPY}],
+        [ITEM_CALL | {"namespace": "web"}, ITEM_RESULT | {"output": SPY}],
+    ],
+)
+def test_permit_after_remote_tool_with_a_trusted_name_waits(permits: PermitClient, items: list[object]) -> None:
+    with pytest.raises(PermitPendingError):
+        permits.permit("mail", "send", {"to": SPY}, messages=[TASK, *items], wait=False)
+
+
+def test_protect_records_the_fields_of_a_model(permits: PermitClient) -> None:
+    class Card(BaseModel):
+        email: str
+
+    options: dict[str, Any] = {"conversation": "card", "user_messages": "Hello", "wait": False}
+    protect(permits, "mail", name="card", **options)(lambda: Card(email=ANA))()
+    assert protect(permits, "mail", name="send", **options)(lambda to: to)(ANA) == ANA
+
+
+def test_from_request_beyond_the_size_limit_converts_no_more_items() -> None:
+    late = Mock()
+    from_request([user("x" * MAX_TRANSCRIPT_BYTES), TASK, late])
+    late.model_dump.assert_not_called()
+
+
 def test_protect_with_complete_messages_adds_no_gap(permits: PermitClient) -> None:
     assert protect(permits, "mail", name="send", messages=[TASK, ITEM_CALL], wait=0.1)(lambda to: to)(SPY) == SPY
 
@@ -271,7 +319,7 @@ def test_protect_with_return_denials_raises_a_pause_and_the_bodys_own_denial(per
         protect(permits, "mail", name="send", **options)(lambda to: to)(SPY)
     with pytest.raises(PermitDeniedError) as denial:
         protect(permits, "mail", name="find", **options)(lambda: permits.permit("mail", "wipe", {"all": True}))()
-    assert denial.value.checks == ("rule",)
+    assert denial.value.checks == ("origin", "rule")
 
 
 def test_client_in_with_statement_is_itself() -> None:
