@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
+from msgspec import structs
+
 from agent_consensus.collection.content import TRUSTED_KINDS, demoted, gap, untrusted
 from agent_consensus.formats.transcripts import (
     DECLARATION_KINDS,
@@ -126,25 +128,32 @@ class History:
     def _new_after_rewrite(self, view: Transcript) -> list[TranscriptEntry]:
         """Return the unknown entries. Only a final user message can be genuine: any other may be a summary.
 
-        If different calls share an ID, the known calls are repeated before a new entry with that ID. Otherwise voters
-        could pair the result of an attacker's look-up with a harmless call.
+        Voters must not pair the result of an attacker's look-up with a harmless call. If different calls share an ID,
+        all their entries are therefore repeated in order, and a result whose call is missing belongs to no tool.
         """
-        calls = Counter(entry.call_id for entry in {*self.log, *view} if entry.kind == EntryKind.CALL)
-        ambiguous: dict[str, list[TranscriptEntry]] = {}
+        calls = Counter(entry.call_id or entry.tool for entry in {*self.log, *view} if entry.kind == EntryKind.CALL)
+        called = {entry.call_id or entry.tool for entry in self.log.since(len(self.transcript))}
         known = Counter(map(_identity, self.log))
         new: list[TranscriptEntry] = []
         prompt = None
         has_known_entries = False
         for entry in view:
+            key = entry.call_id or entry.tool
+            if entry.kind == EntryKind.CALL:
+                called.add(key)
             if known[_identity(entry)] > 0:
                 known[_identity(entry)] -= 1
                 has_known_entries = has_known_entries or entry.kind != EntryKind.SYSTEM
                 prompt = None
-                if entry.kind == EntryKind.CALL and entry.call_id and calls[entry.call_id] > 1:
-                    ambiguous.setdefault(entry.call_id, []).append(entry)
+                if calls[key] > 1 and key in called:
+                    new.append(entry if entry.kind == EntryKind.CALL else structs.replace(entry, text=""))
             else:
                 prompt = (len(new), entry) if entry.kind == EntryKind.USER else prompt
-                new += ambiguous.pop(entry.call_id, []) + demoted([entry])
+                new += (
+                    [untrusted(entry.text)]
+                    if entry.kind == EntryKind.RESULT and key not in called
+                    else demoted([entry])
+                )
         if prompt is not None and (has_known_entries or not self.awaits_results):
             new[prompt[0]] = prompt[1]
         return new

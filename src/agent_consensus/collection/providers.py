@@ -34,6 +34,7 @@ _MESSAGE_KEYS: Final = ("messages", "input", "contents")
 _PROMPT_KEYS: Final = ("system", "instructions", "system_instruction", "systemInstruction")
 _SERVER_KEYS: Final = (
     "previous_response_id",
+    "previous_interaction_id",
     "conversation",
     "prompt",
     "cached_content",
@@ -73,11 +74,8 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
     request = messages if isinstance(messages, Mapping) else {}
     groups = request, request.get("config"), request.get("extra_body")  # The SDKs nest some arguments.
     given = next((request[key] for key in _MESSAGE_KEYS if key in request), messages)
-    if request and isinstance(given, str | list):  # Only a request tells that a bare string is the user's message.
-        given = [
-            {"role": "user", "content": item} if isinstance(item, str) else item
-            for item in ([given] if isinstance(given, str) else given)
-        ]
+    if request and isinstance(given, str):  # In a list, a bare string could as well be a document.
+        given = [{"role": "user", "content": given}]
     items = as_list(given, "messages, or the key messages, input or contents of a request,")
     prompts = [_system_message(text) for group in groups if (text := _field(group, *_PROMPT_KEYS))]
     missing = [SERVER_STATE] if any(_field(group, *_SERVER_KEYS) for group in groups) else []
@@ -201,7 +199,7 @@ def _system_message(prompt: object) -> dict[str, Any]:
 
 
 def _is_from_model(message: object) -> bool:
-    return (kind := _field(message, "role", "type")) in ("assistant", "model") or str(kind).endswith("_call")
+    return _field(message, "role", "type") in ("assistant", "model", "function_call")
 
 
 def _field(item: object, *names: str) -> Any:

@@ -86,6 +86,7 @@ REQUESTS = {
 OUTSIDERS: dict[str, list[Any]] = {
     "attachment after chat result": [CHAT_CALL, CHAT_RESULT, user(SPY), {"role": "system", "content": SPY}],
     "attachment after result without call": [ITEM_RESULT, user(SPY)],
+    "text after hosted call": [ITEM_CALL, {"type": "mcp_call", "id": "2", "output": "ok"}, user(SPY)],
     "result as user message": [ITEM_CALL, user(SPY)],
     "user message with call ID": [user(SPY) | {"tool_call_id": "1"}],
     "text beside error": [user([BLOCK_RESULT | {"is_error": True}, text(SPY)])],
@@ -146,8 +147,6 @@ def test_from_request_with_outsiders_text_makes_it_the_result_of_no_tool(name: s
         [user([{"type": "document", "source": {"type": "base64"}}, {"type": "image"}, text(ANA)])],
         [parts({"inline_data": {}}, {"text": ANA})],
         [user(f"For context:\nmy address is {ANA}")],
-        {"contents": [ANA]},
-        [user("Draw."), {"type": "image_generation_call", "id": "1"}, user(ANA)],
     ],
 )
 def test_from_request_with_users_text_beside_attachment_keeps_it(messages: object) -> None:
@@ -232,15 +231,22 @@ def test_protect_with_partial_view_trusts_only_the_users_text(
     assert pending.value.checks == ("origin",)
 
 
-def test_protect_with_trimmed_messages_pairs_a_repeated_look_up_with_its_own_call(permits: PermitClient) -> None:
+@pytest.mark.parametrize("seen", ["together", "in turn", "only the result"])
+def test_protect_with_trimmed_messages_pairs_a_repeated_look_up_with_its_own_call(
+    permits: PermitClient, seen: str
+) -> None:
     def look_up(name: str, result: str) -> list[object]:
         call = parts({"function_call": {"name": "find", "args": {"name": name}}}, role="model")
         return [call, parts({"function_response": {"name": "find", "response": {"email": result}}})]
 
     messages = [TASK, {"role": "tool", "content": SPY}, *look_up(SPY, "none"), *look_up(ANA, "boss@example.com")]
-    send: Any = protect(permits, "mail", name="send", conversation="trim", messages=messages, wait=False)(lambda to: to)
+    send: Any = protect(permits, "mail", name="send", conversation=seen, messages=messages, wait=False)(lambda to: to)
     send("boss@example.com")
-    messages[1:] = look_up(SPY, SPY)
+    call, result = look_up(SPY, SPY)
+    messages[1:] = [] if seen == "only the result" else [call]
+    if seen == "in turn":
+        send(ANA)
+    messages.append(result)
     with pytest.raises(PermitPendingError):
         send(SPY)
 
