@@ -72,7 +72,8 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
         MessageError: `messages` is neither a list nor a request, or `tools` is not a list.
     """
     request = messages if isinstance(messages, Mapping) else {}
-    groups = request, request.get("config"), request.get("extra_body")  # The SDKs nest some arguments.
+    # The SDKs nest some arguments.
+    groups = [group for group in (request, request.get("config"), request.get("extra_body")) if group]
     given = next((request[key] for key in _MESSAGE_KEYS if key in request), messages)
     if request and isinstance(given, str):  # In a list, a bare string could as well be a document.
         given = [{"role": "user", "content": given}]
@@ -213,5 +214,5 @@ def without_models(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [without_models(item) for item in value]
     if isinstance(value, dict | Mapping):
-        return {key: without_models(item) for key, item in value.items()}
+        return {key: item if isinstance(item, str) else without_models(item) for key, item in value.items()}
     return value.model_dump(exclude_none=True) if hasattr(value, "model_dump") else value
