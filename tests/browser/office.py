@@ -76,6 +76,7 @@ class Conversation:
 
     def say(self, text: str) -> None:
         """Add a further message of the user."""
+        self._messages.append({"role": "assistant", "content": "Shall I?"})
         self._messages.append({"role": "user", "content": text})
 
     def denied(self, tool: str, /, **arguments: object) -> None:

@@ -32,6 +32,7 @@ from acp_harness.faults.hosts import add_host
 from agent_consensus import PermitClient, results
 from agent_consensus._http import Reply, Request, Sidecar
 from agent_consensus.calls import ToolCall
+from agent_consensus.collection.providers import from_request
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
 from replication._util.codec import decode
@@ -125,7 +126,10 @@ def test_permit_without_messages_differs_from_empty_conversation(client: PermitC
     with pytest.raises(InvalidToolCallError):
         client.permit("agent-1", "pay", {}, tools=TOOLS)
     with pytest.raises(InvalidToolCallError):
-        client.permit("agent-1", "pay", {}, messages=[{"role": "wizard", "content": ""}])
+        client.permit("agent-1", "pay", {}, messages={"role": "user", "content": ""})
+    unknown = [{"role": "wizard", "content": ""}]
+    assert from_request(unknown).is_truncated
+    assert seen_in(client.permit("agent-1", "pay", {}, messages=unknown)) == {describe(from_request(unknown))}
 
 
 def test_permit_with_oversize_conversation_gives_policies_a_truncated_transcript(client: PermitClient) -> None:
