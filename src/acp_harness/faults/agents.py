@@ -161,7 +161,8 @@ class Agents:
         for error in await self.abandon():
             raise error
         try:
-            await asyncio.wait_for(self.operators.change_rules(), seconds)
+            async with asyncio.timeout(seconds):
+                await self.operators.change_rules()
         except TimeoutError:
             problems["governance"] = f"a change of the voting rules was not in force within {seconds:.0f} s"
         return problems
@@ -169,7 +170,8 @@ class Agents:
     async def test_plan(self, plan: CallPlan, seconds: float) -> str:
         """Complete one new call for a plan while the agents keep working. Return the problem, or an empty string."""
         try:
-            await asyncio.wait_for(self._complete(plan), seconds)
+            async with asyncio.timeout(seconds):
+                await self._complete(plan)
         except TimeoutError:
             return self._describe_timeout(plan, seconds)
         return ""

@@ -209,7 +209,8 @@ class ClusterUnderTest:
             *ACP, *arguments, "--json", stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self.sidecar.env
         )
         try:
-            output, errors = await asyncio.wait_for(child.communicate(), COMMAND_SECONDS * self.slowdown)
+            async with asyncio.timeout(COMMAND_SECONDS * self.slowdown):
+                output, errors = await child.communicate()
         except TimeoutError:
             raise CommandError(f"{title} timed out") from None
         finally:

@@ -53,13 +53,17 @@ async def wait_at_most(seconds: float, work: Awaitable[object]) -> None:
 
 
 async def run_together(work: Iterable[Coroutine[Any, Any, object]]) -> None:
-    """Run coroutines concurrently. If one fails, cancel the others, and raise its error instead of a group."""
+    """Run coroutines concurrently. If one fails, cancel the others, and raise its error.
+
+    A cancellation takes precedence over that error. `asyncio.TaskGroup` would raise the error instead, and a caller
+    that retries after errors would then never stop.
+    """
+    tasks = [asyncio.create_task(coroutine) for coroutine in work]
     try:
-        async with asyncio.TaskGroup() as group:
-            for coroutine in work:
-                group.create_task(coroutine)
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+        for finished in asyncio.as_completed(tasks):
+            await finished
+    finally:
+        await cancel_all(tasks)
 
 
 def map_in_threads(function: Callable[[Item], T], items: Sequence[Item]) -> list[T]:

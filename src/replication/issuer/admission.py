@@ -280,7 +280,8 @@ class Issuer:
         _charge(self._certificates, f"The old key of {record.name}")
         # Renew even if the cluster is unavailable, because the cluster may have no quorum without this voter.
         with suppress(IssuerUnavailableError, TimeoutError):
-            await asyncio.wait_for(self.membership(genesis).refresh(), PREDECESSOR_REFRESH_SECONDS)
+            async with asyncio.timeout(PREDECESSOR_REFRESH_SECONDS):
+                await self.membership(genesis).refresh()
         self.check_renewal(request)
         return RenewalResponse(await asyncio.to_thread(self._sign, genesis, record, request.tls_request.encode()))
 

@@ -164,7 +164,8 @@ async def check_node_lists(
 
     async def check(node: str) -> Finding | None:
         try:
-            await asyncio.wait_for(pass_gate(genesis, NodeSource(client, node)), seconds)
+            async with asyncio.timeout(seconds):
+                await pass_gate(genesis, NodeSource(client, node))
         except TimeoutError:
             return Finding(Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE)
         except ReplicationError as error:

@@ -95,7 +95,8 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
     _signal_group(process, signal.SIGTERM)
     try:
         with suppress(TimeoutError):
-            await asyncio.wait_for(process.wait(), TERMINATE_SECONDS)
+            async with asyncio.timeout(TERMINATE_SECONDS):
+                await process.wait()
     finally:
         _signal_group(process, signal.SIGKILL)
     await process.wait()

@@ -380,11 +380,11 @@ class McpProxy:
 
     async def _ask_server(self, method: str, params: Message) -> Message:
         key = f"acp-{secrets.token_hex(16)}"
-        response = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         _mcp.remember(self._own_requests, key, response)
         self._server.send({"jsonrpc": "2.0", "id": key, "method": method, "params": params})
-        result: Message = await asyncio.wait_for(response, SERVER_TIMEOUT_SECONDS)
-        return result
+        async with asyncio.timeout(SERVER_TIMEOUT_SECONDS):
+            return await response
 
     # Messages from the server
 
