@@ -79,7 +79,8 @@ def protect(
         user_messages: The text that the user wrote, as a string or a list of strings, or a function that returns the
             current text. No item of `messages` then counts as the user's or as the system prompt. Use this option with
             any framework that composes the prompts. It needs `conversation` or `messages`. A call inside another
-            protected tool has the user's text of that tool instead.
+            protected tool has the user's text of that tool instead. Without `messages`, a call whose conversation ID is
+            empty has no transcript, so voters do not see this text.
         transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted text.
         return_denials: Whether a denied or invalid call returns the error's message as a string, so that the model
             reads the reason. A generator yields the message. A hold, an outage and a pending call still raise. Use this
