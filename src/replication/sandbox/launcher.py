@@ -21,7 +21,6 @@ from replication.sandbox import changes
 from replication.sandbox.broker import MAX_PORTS, PROXY_PORT, SIDECAR_ADDRESS, SIDECAR_PATH, Broker, Cluster
 from replication.sandbox.bubblewrap import SandboxUnavailableError, explain_failure, invocation
 from replication.sandbox.clone import Clone
-from replication.sandbox.cluster_files import protected_paths
 from replication.sandbox.environment import HOME
 from replication.sandbox.git import git_directories
 from replication.sandbox.layout import Layout, Protected, plan
@@ -90,8 +89,11 @@ class Launch:
     require_cgroup: bool
     say: Callable[[str], None]
 
-    def run(self) -> int:
+    def run(self, protected: Protected) -> int:
         """Run the program, and return the exit code. The calling process must have only one thread.
+
+        Args:
+            protected: The cluster's files, which the program must not read or must not change.
 
         Raises:
             ReplicationError: The sandbox was refused or cannot be built, so the program did not start.
@@ -101,7 +103,6 @@ class Launch:
         logging.root.handlers = [_MessageHandler()]
         project = Path.cwd()
         state = state_directory(project, self.agent)
-        protected = protected_paths(self.cluster.directory, self.cluster.trusted)
         safeguards = Safeguards(project, self.uses_clone, [project, *ever_writable()])
         safeguards.add_git()
         preset = preset_for(self.command, SIDECAR_ADDRESS, safeguards)

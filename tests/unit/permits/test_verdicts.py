@@ -24,10 +24,10 @@ from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
     hold_reason,
-    is_repeatable,
     judgment_of,
     manual_evaluation,
 )
+from replication.node.core.verdict_memory import is_repeatable
 from replication.permits.collector import VerdictCollector
 from replication.policy.checks.findings import Finding
 from replication.policy.evaluation import Answer, Evaluation

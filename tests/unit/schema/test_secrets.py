@@ -20,7 +20,8 @@ from agent_consensus.values import encode_arguments
 from replication._util.codec import MalformedError
 from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
-from replication.node.core.permit_evaluator import PermitEvaluator, is_repeatable
+from replication.node.core.permit_evaluator import PermitEvaluator
+from replication.node.core.verdict_memory import is_repeatable
 from replication.policy.engine import PolicyResult, ToolCallInput, evaluation_of
 from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import (

@@ -127,6 +127,7 @@ def run(
         raise typer.Exit(_supervise(gate, agent, command, grace, user, require_cgroup))
 
     from replication.sandbox.bubblewrap import find_bubblewrap
+    from replication.sandbox.cluster_files import protected_paths
     from replication.sandbox.launcher import Launch, ProgramError
     from replication.sandbox.openings import Openings
 
@@ -135,8 +136,9 @@ def run(
         tuple(read or ()), tuple(write or ()), tuple(env or ()), tuple(port or ()), tuple(publish or ())
     )
     cluster = _open_cluster(directory, gate_dir, genesis)
+    protected = protected_paths(cluster.directory, cluster.trusted)
     try:
-        code = Launch(cluster, agent, command, openings, reset, clone, grace, require_cgroup, note).run()
+        code = Launch(cluster, agent, command, openings, reset, clone, grace, require_cgroup, note).run(protected)
     except ProgramError as error:
         code = _cannot_run(f"{command[0]} in the sandbox", error.cause)
     raise typer.Exit(code)

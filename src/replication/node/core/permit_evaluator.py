@@ -29,7 +29,7 @@ from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.connections import CONNECT
 from replication.schema.permits import PermitRequest, VerdictValue, describe_skew, read_object
 from replication.schema.records import MAX_REASON, VerdictCode
-from replication.schema.secrets import has_masks, hides_address, texts_of
+from replication.schema.secrets import hides_address, texts_of
 from replication.schema.status_list import Hold
 
 
@@ -117,15 +117,6 @@ def manual_evaluation(request: PermitRequest) -> Evaluation:
     if is_opaque(bytes(request.arguments)):
         return Evaluation(Answer.INVALID, "an argument is opaque, so no approver could inspect it")
     return Evaluation(Answer.REVIEW, "the voter has no policy for tool calls")
-
-
-def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
-    """Return whether the policy can evaluate a pending call again from its proposal alone.
-
-    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
-    """
-    is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
-    return not is_masked and not (reads_transcripts and request.transcript)
 
 
 def _hides_address(request: PermitRequest) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.schema.secrets import has_masks
 
 MAX_VERDICTS: Final = 16_384
 """The number of remembered verdicts at which older ones are evicted. They take about 7 MB."""
@@ -25,6 +26,15 @@ def voting_value(value: str, shadow: str | None) -> VerdictValue:
     An `allow` that the voter signed only because of shadow mode counts as `review`, so it never becomes an approval.
     """
     return VerdictValue(value) if shadow in (None, VerdictValue.ALLOW) else VerdictValue.REVIEW
+
+
+def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
+    """Return whether the policy can evaluate a pending call again from its proposal alone.
+
+    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
+    """
+    is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
+    return not is_masked and not (reads_transcripts and request.transcript)
 
 
 class VerdictMemory:

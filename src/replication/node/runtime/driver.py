@@ -34,7 +34,7 @@ from replication.consensus.model import VoteValue
 from replication.errors import PeerError, ReplicationError
 from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
-from replication.node.core.permit_evaluator import is_repeatable
+from replication.node.core.verdict_memory import is_repeatable
 from replication.node.runtime.counters import Totals
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue

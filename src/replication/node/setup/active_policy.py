@@ -19,7 +19,6 @@ from replication._util.codec import digest_of
 from replication._util.files import read_file
 from replication.api.messages import AgentPolicy, PolicyInfo
 from replication.errors import OperatorError
-from replication.node.core.limits import Limits
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
@@ -27,6 +26,7 @@ from replication.policy.approvers import approver_policy_of
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import EncodedCall, PolicyError, PolicyErrorLog
 from replication.policy.evaluation import Evaluation
+from replication.policy.file.limits import compile_limits
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
@@ -183,7 +183,8 @@ class ActivePolicy:
         info = PolicyInfo(self.settings.kind, digest=self._digest())
         workers = filter(None, (self.proposal_worker, *self.permit_workers))
         checks = next((worker.checks for worker in workers if worker.checks), ())
-        enforced = Limits(self.policy_set).enforced
+        files = self.policy_set.files if self.policy_set else ()
+        enforced = (limit for file in files if not file.content.is_shadow for limit in compile_limits(file))
         limits = tuple(digest_of((item.id, str(item.max), item.settings.exceeded))[:16] for item in enforced)
         return structs.replace(
             info,
