@@ -22,11 +22,18 @@ import typer
 
 from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
 from replication.admin.local.local_cluster import LocalCluster
+from replication.api.client import (
+    AsyncClient,
+    ClientConfig,
+    ClusterOverview,
+    merge,
+    wait_until_ready,
+    wait_until_settled,
+)
 from replication.api.messages import ClusterStatus, Counters, Decision
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, pairs
 from replication.cli.common.signals import StoppableRunner
-from replication.client import AsyncClient, ClientConfig, ClusterOverview, merge, wait_until_ready, wait_until_settled
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 

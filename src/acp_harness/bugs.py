@@ -241,20 +241,20 @@ def _search_deployments(plan: str, seeds: int) -> Detection | None:
     return None
 
 
-_ADMISSION: Final = "ledger/admission.py"
-_CALLS: Final = "ledger/calls.py"
+_ADMISSION: Final = "protocol/ledger/admission.py"
+_CALLS: Final = "protocol/ledger/calls.py"
 _CORE: Final = "node/core/state_machine.py"
-_ENFORCER: Final = "permits/enforcer.py"
-_EQUIVOCATION: Final = "ordering/equivocation.py"
+_ENFORCER: Final = "enforcer/permits/enforcer.py"
+_EQUIVOCATION: Final = "protocol/ordering/equivocation.py"
 _GRANT_INDEX: Final = "node/core/grants.py"
-_MEMPOOL: Final = "ordering/mempool.py"
-_MESSAGES: Final = "ordering/messages.py"
-_PACEMAKER: Final = "ordering/pacemaker.py"
-_REPLICA: Final = "ordering/replica.py"
-_SAFETY_RULES: Final = "ordering/safety_rules.py"
-_TOTALS: Final = "ledger/totals.py"
-_VALIDATE: Final = "ledger/validate.py"
-_VALIDATION: Final = "ordering/validation.py"
+_MEMPOOL: Final = "protocol/ordering/mempool.py"
+_MESSAGES: Final = "protocol/ordering/messages.py"
+_PACEMAKER: Final = "protocol/ordering/pacemaker.py"
+_REPLICA: Final = "protocol/ordering/replica.py"
+_SAFETY_RULES: Final = "protocol/ordering/safety_rules.py"
+_TOTALS: Final = "protocol/ledger/totals.py"
+_VALIDATE: Final = "protocol/ledger/validate.py"
+_VALIDATION: Final = "protocol/ordering/validation.py"
 
 
 def _bug(name: str, description: str, family: str, *edits: tuple[str, str, str], likely_seed: int = 0) -> Bug:
@@ -270,7 +270,7 @@ def _lose_on_restart(field: str) -> Edit:
 def _omit_from_snapshot(table: str) -> Edit:
     """Return an edit that leaves one table of the ledger's state empty in every snapshot."""
     saved = "{name: getattr(state, name) for name in SNAPSHOT_FIELDS}"
-    return Edit("storage/database.py", saved, f'{saved} | {{"{table}": {{}}}}')
+    return Edit("node/storage/database.py", saved, f'{saved} | {{"{table}": {{}}}}')
 
 
 def _return_early(file: str, first_statement: str, value: str = "None") -> Edit:
@@ -286,7 +286,7 @@ _SIGN_AFTER_TIMEOUT: Final = Edit(_SAFETY_RULES, "if record.view <= self.state.t
 BUGS: Final = (
     # Protocol variants that model checking showed to be unsafe.
     _bug("quorum-2f+1", "the quorum is 2f + 1 even if n is not 3f + 1", "quorums",
-         ("schema/epochs.py", "return commit_quorum(self.n)", "return 2 * self.max_faulty + 1")),
+         ("protocol/schema/epochs.py", "return commit_quorum(self.n)", "return 2 * self.max_faulty + 1")),
     _bug("lock-not-reported", "a TIMEOUT does not report the lock", TWINS,
          (_REPLICA, "lock = self._current_lock()\n        record = Timeout(", "lock = None\n        record = Timeout(")),
     _bug("lowest-timeout-wins", "a timeout certificate uses its lowest report instead of its highest", TWINS,
@@ -314,17 +314,17 @@ BUGS: Final = (
     _bug("crash-loses-prepare", "a restart loses the last PREPARE", "crashes", _lose_on_restart("prepare")),
     _bug("crash-loses-timeout", "a restart loses the last TIMEOUT", "crashes", _lose_on_restart("timeout")),
     _bug("wiped-disk-signs", "a voter with a wiped disk keeps signing in the same epoch", "wipes",
-         ("ordering/recovery.py", "if not self.is_voter(epoch) or self._has_registered_disk:", "if True:")),
+         ("protocol/ordering/recovery.py", "if not self.is_voter(epoch) or self._has_registered_disk:", "if True:")),
     _bug("hard-state-not-written", "signed statements are not written to disk", "crashes",
          (_CORE, "if state is not self._durable:", "if False:")),
     _bug("hard-state-not-synced", "signed statements are written without an fsync", "crashes",
-         ("storage/database.py", "return any(value is not None for value in self.hard_state.values())", "return False")),
+         ("node/storage/database.py", "return any(value is not None for value in self.hard_state.values())", "return False")),
     _bug("body-not-written", "a replica prepares a block without writing the block to disk", "crashes",
          (_CORE, "for block in out.bodies if", "for block in () if")),
     _bug("send-before-write", "a node sends its statements before it writes them to disk", "crashes",
          (_CORE, "(ready.send_before_write if send.before_sync or not ready.write else ready.send).append(send)", "ready.send_before_write.append(send)")),
     _bug("rollback-ignored", "a replica ignores peers' proof that its disk was rolled back", "restores",
-         _return_early("ordering/recovery.py", "        if statement.signer != self._voter or self._is_remembered(", "False")),
+         _return_early("protocol/ordering/recovery.py", "        if statement.signer != self._voter or self._is_remembered(", "False")),
     # Certificates and signatures.
     _bug("certificates-unchecked", "quorum certificates are not verified", "forgers",
          _return_early(_MESSAGES, "    if not isinstance(record, kind) or")),
@@ -343,7 +343,7 @@ BUGS: Final = (
          (_SAFETY_RULES, "return last is None or position_of(record) > position_of(last.record)", "return True"),
          (_REPLICA, "if current is None or current.hash != block.hash:\n", "if current is None or current.hash != block.hash:\n            return self._prepare(sender, block)\n")),
     _bug("cluster-not-signed", "signatures do not cover the cluster ID", "neighbors",
-         ("schema/records.py", "    return signing_input(type_tag(type(record)), record)",
+         ("protocol/schema/records.py", "    return signing_input(type_tag(type(record)), record)",
           '    import msgspec\n\n    if not isinstance(record, Commit):\n        record = msgspec.structs.replace(record, cluster="")\n'
           "    return signing_input(type_tag(type(record)), record)")),
     # Blocks.
@@ -361,8 +361,8 @@ BUGS: Final = (
     _bug("votes-unsigned", "the signatures of votes and proposals are not verified", "voters",
          (_ADMISSION, "record.cluster != cluster or not signed.verifies(key)", "record.cluster != cluster")),
     _bug("faulty-votes-counted", "the votes of a voter that is proven faulty still count", "voters",
-         ("ledger/state.py", "VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value]", "VOTE_VALUES[recorded.vote.value]"),
-         ("ledger/apply.py", "state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)", "pass")),
+         ("protocol/ledger/state.py", "VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value]", "VOTE_VALUES[recorded.vote.value]"),
+         ("protocol/ledger/apply.py", "state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)", "pass")),
     _bug("critical-quorum-f+1", "f + 1 approvals are enough for a critical action", "voters",
          ("consensus/rules.py", "return commit_quorum(voter_count) if is_critical else", "return")),
     _bug("correct-voter-accused", "statements from two different views count as an equivocation", "views",
@@ -370,9 +370,9 @@ BUGS: Final = (
          (_EQUIVOCATION, "candidates = [first] if first is not item else []", "candidates = [other for other in kept.values() if other is not item]")),
     # Limits on the work that one voter's messages cause for the other voters.
     _bug("certificate-padded", "a quorum certificate may carry unsigned data", f"{ENUMERATED}voter sends quorumcertificate commit",
-         ("schema/records.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
+         ("protocol/schema/records.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
     _bug("new-view-offered", "a NEWVIEW may be offered as an ordinary command", f"{ENUMERATED}voter offers signed newview",
-         ("ordering/block_builder.py", "if isinstance(command.body, Signed) and has_type(command.body, NewView):", "if False:")),
+         ("protocol/ordering/block_builder.py", "if isinstance(command.body, Signed) and has_type(command.body, NewView):", "if False:")),
     _bug("idle-votes-rechecked", "votes on unknown proposals are validated again on every pass over the mempool", f"{ENUMERATED}voter offers signedballot",
          (_MEMPOOL, "if entry is None or entry.is_deferred:", "if True:"),
          (_MEMPOOL, "not could_order(entry.command)", "False"),  # This second check also restarts the timers of such votes.
@@ -384,7 +384,7 @@ BUGS: Final = (
     _bug("message-cost-ignored", "peers are served in turn, regardless of the cost of their messages", f"{ENUMERATED}voter offers signedbatch, proposals.evidence inline",
          _return_early("node/core/inbox.py", "        cost_ms *= INVALID_COST_FACTOR if is_invalid else 1")),
     _bug("audit-log-unbounded", "a voter may add any amount of data to the audit log", f"{ENUMERATED}voter offers signedbatch, proposals.evidence of text",
-         ("ledger/validate.py", "if size <= quotas.room(state, payer):", "if True:")),
+         ("protocol/ledger/validate.py", "if size <= quotas.room(state, payer):", "if True:")),
     _bug("blocks-padded", "a block may contain commands that have no effect", f"{ENUMERATED}coordinator pads signedbatch",
          (_VALIDATION, "if len(execution.effective) != len(block.commands):", "if False:")),
     _bug("stale-blocks-mischarged", "the cost of a stale block is charged to the authors of its commands instead of its sender", f"{ENUMERATED}voter sends proposed",
@@ -401,41 +401,41 @@ BUGS: Final = (
          (_REPLICA, "    def _on_block_request(", "    def _on_gossip(self, sender: str, message: Any) -> None:\n        for rumor in message.rumors:\n            rumor.verifies(self._key.public_key)\n\n    def _on_block_request(")),
     # Approvers.
     _bug("approvals-unsigned", "the device signature on a relayed approval is not verified", "approvers",
-         ("ledger/devices.py", " or not statement.verifies()", "")),
+         ("protocol/ledger/devices.py", " or not statement.verifies()", "")),
     _bug("any-device-accepted", "any key may sign for an approver", "approvers",
-         ("ledger/validate.py", " or approver.device(statement.key) is None", "")),
+         ("protocol/ledger/validate.py", " or approver.device(statement.key) is None", "")),
     _bug("removed-device-counted", "the votes of a removed device still count", "approvers",
-         ("ledger/apply.py", "if name in item.approvals and (", "if False and (")),
+         ("protocol/ledger/apply.py", "if name in item.approvals and (", "if False and (")),
     # Permits.
     _bug("pending-hold-ignored", "a voter grants permits although it has signed COMMIT for a block with a hold", "permits",
-         ("node/core/permit_evaluator.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
+         ("node/permits/core/permit_evaluator.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
     _bug("verdicts-repeated", "a repeated allow verdict of one voter counts each time", f"{ENUMERATED}voter answers",
-         ("permits/collector.py", "if voter not in self.missing:\n            return\n        self.missing.remove(", "self.missing.discard(")),
+         ("enforcer/permits/collector.py", "if voter not in self.missing:\n            return\n        self.missing.remove(", "self.missing.discard(")),
     _bug("verdicts-unsigned", "an enforcement point does not verify the signatures of verdicts", f"{ENUMERATED}voter answers",
-         ("permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
+         ("enforcer/permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
     _bug("verdict-time-unbounded", "a voter copies an out-of-range request time into its verdict", f"{ENUMERATED}enforcer requests",
-         ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
+         ("protocol/schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
     _bug("call-invented", "the ledger does not verify the verdicts of a pending call", f"{DEPLOYMENT}voter takes slots",
-         ("ledger/calls.py", "if not proof.verifies(cluster, epoch.key(voter) or b\"\"):", "if False:")),
+         ("protocol/ledger/calls.py", "if not proof.verifies(cluster, epoch.key(voter) or b\"\"):", "if False:")),
     _bug("call-proposed-twice", "a permit request can have several proposals", f"{DEPLOYMENT}voter takes slots",
-         ("ledger/validate.py", "if (known := find_call(state, proposal.request_id)) is not None:", "if (known := state.known(proposal.digest)) is not None:")),
+         ("protocol/ledger/validate.py", "if (known := find_call(state, proposal.request_id)) is not None:", "if (known := state.known(proposal.digest)) is not None:")),
     _bug("call-closed-by-proposer", "the proposer of a pending call can close it", f"{DEPLOYMENT}voter takes slots",
-         ("ledger/validate.py", "if proposal.action == PERMIT or record.withdrawal_key:", "if record.withdrawal_key:")),
+         ("protocol/ledger/validate.py", "if proposal.action == PERMIT or record.withdrawal_key:", "if record.withdrawal_key:")),
     _bug("call-survives-hold", "a quarantine leaves the agent's calls pending", f"{DEPLOYMENT}voter takes slots",
-         ("ledger/apply.py", "state.block.blocked.setdefault(target, tally.proposal_id)", "pass")),
+         ("protocol/ledger/apply.py", "state.block.blocked.setdefault(target, tally.proposal_id)", "pass")),
     _bug("retries-counted", "each retry of a denied call counts toward a quarantine", "offenders",
          ("node/core/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),
     # Outcomes in a whole deployment.
     _bug("audit-log-fills-volume", "one party can grow the audit log until the volumes are full", f"{DEPLOYMENT}voter takes bytes",
-         ("ledger/quotas.py", "return allowance(who, part_size(state, who[0]), lambda key: used_bytes(state, key))", "return 2**40")),
+         ("protocol/ledger/quotas.py", "return allowance(who, part_size(state, who[0]), lambda key: used_bytes(state, key))", "return 2**40")),
     _bug("verdict-log-ignores-volume", "the verdict log is not trimmed by the free space", f"{DEPLOYMENT}enforcer takes bytes",
-         ("node/verdicts/verdict_keeper.py", "self._volume().verdict_limit", "2**40")),
+         ("node/permits/verdicts/verdict_keeper.py", "self._volume().verdict_limit", "2**40")),
     _bug("restriction-slots-shared", "one client can take all of a voter's slots for the restrictions of an agent", f"{DEPLOYMENT}operator takes slots",
-         ("ledger/validate.py", "has_slot = quotas.allowance(payer, slots,", "has_slot = quotas.allowance(payer[:1], slots,")),
+         ("protocol/ledger/validate.py", "has_slot = quotas.allowance(payer, slots,", "has_slot = quotas.allowance(payer[:1], slots,")),
     _bug("share-not-divided", "one client can take a voter's whole share of the audit log", f"{DEPLOYMENT}operator takes bytes",
-         ("ledger/quotas.py", "size = left_by_others - left_by_others // 4", "size = left_by_others")),
+         ("protocol/ledger/quotas.py", "size = left_by_others - left_by_others // 4", "size = left_by_others")),
     _bug("repair-keeps-block-time", "block time stays ahead after a clock repair", f"{DEPLOYMENT}clocks ahead",
-         ("ledger/state.py", "return self.begins_epoch and self.epoch.repaired == self.epoch.number", "return False")),
+         ("protocol/ledger/state.py", "return self.begins_epoch and self.epoch.repaired == self.epoch.number", "return False")),
     _bug("doctor-skips-gate-check", "the doctor accepts a status list that is dated in the future", f"{DEPLOYMENT}clocks ahead",
          ("ui/doctor.py", "    require_fresh(report)\n", "")),
     _bug("doctor-skips-admission", "the doctor does not learn what the ledger would refuse", f"{DEPLOYMENT}full audit log",
@@ -447,15 +447,15 @@ BUGS: Final = (
     _bug("withdrawal-only-sent", "the sidecar tells the voters about a withdrawal, but keeps the call redeemable", f"{DEPLOYMENT}crashes",
          (_ENFORCER, "await self.in_store(finish) and not stored.asks_user", "not stored.asks_user")),
     _bug("expired-call-only-hidden", "a call that is withdrawn while the sidecar's clock is ahead can run later", f"{DEPLOYMENT}clock of the sidecar ahead",
-         ("permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
-         ("permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, host_time_ms())).fetchone()')),
+         ("enforcer/permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
+         ("enforcer/permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, host_time_ms())).fetchone()')),
     _bug("origin-findings-dropped", "a recipient that only a tool result supplied is allowed", f"{DEPLOYMENT}crashes",
          ("policy/file/policy.py", "report.findings += origins.findings", "pass")),
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",
-         ("storage/verdict_log.py", "self._tail.readall().splitlines()", "()")),
+         ("node/permits/verdicts/verdict_log.py", "self._tail.readall().splitlines()", "()")),
     # Limits and grants.
     _bug("limited-signed-as-allow", "a call under a limit gets a permit without a charge", f"{DEPLOYMENT}limits filled",
-         ("node/core/permit_evaluator.py", "(VerdictValue.LIMITED if evaluation.charges else ", "(")),
+         ("node/permits/core/permit_evaluator.py", "(VerdictValue.LIMITED if evaluation.charges else ", "(")),
     _bug("maximum-unchecked", "the ledger charges every call whose verdicts found room", f"{DEPLOYMENT}limits filled",
          (_VALIDATE, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
     _bug("charges-not-added", "a charged call adds nothing to its totals", f"{DEPLOYMENT}limits filled",
@@ -478,15 +478,15 @@ BUGS: Final = (
     _bug("blocked-agent-charged", "saved verdicts are charged after a quarantine", f"{DEPLOYMENT}limits misused",
          (_VALIDATE, "return _check_running(state, request.agent) or TAKES_EFFECT", "return TAKES_EFFECT")),
     _bug("first-quorum-submitted", "a voter that invents a charge spoils the quorum of each call", f"{DEPLOYMENT}limits lied about",
-         ("permits/collector.py", "agreeing(max(by_epoch.values(), key=len), self.voters.max_faulty)", "max(by_epoch.values(), key=len)")),
+         ("enforcer/permits/collector.py", "agreeing(max(by_epoch.values(), key=len), self.voters.max_faulty)", "max(by_epoch.values(), key=len)")),
     _bug("any-charge-accepted", "the sidecar accepts the proof of another call's charge", f"{DEPLOYMENT}limits lied about",
-         ("verify/permits.py", " and call.request == permit.request.digest,", ",")),
+         ("protocol/verify/permits.py", " and call.request == permit.request.digest,", ",")),
     _bug("objection-charged", "a call that needs a review gets a charge instead", f"{DEPLOYMENT}limits reviewed",
          (_CALLS, "if not all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts):", "if False:")),
     _bug("approved-call-not-added", "an approved call adds nothing to its totals", f"{DEPLOYMENT}limits reviewed",
-         ("ledger/apply.py", "totals.Totals.of(state).add(totals.charges_of(proposal.call.verdicts))", "pass")),
+         ("protocol/ledger/apply.py", "totals.Totals.of(state).add(totals.charges_of(proposal.call.verdicts))", "pass")),
     _bug("approval-ignores-maximum", "reviews that each fit are all approved", f"{DEPLOYMENT}limits reviewed",
-         ("ledger/execution.py", "tally = tally_of(self.state, item, TallyCause.LIMIT)", "pass")),
+         ("protocol/ledger/execution.py", "tally = tally_of(self.state, item, TallyCause.LIMIT)", "pass")),
     _bug("one-warning-suffices", "a faulty voter's warning lets approvers exceed a limit unawares", f"{DEPLOYMENT}limits reviewed",
          (_TOTALS, "2 * count >= len(call.verdicts)", "count")),
     _bug("excess-needs-no-human", "a voter approves an excess because the call fit when it signed its verdict", f"{DEPLOYMENT}limits reviewed",
@@ -504,11 +504,11 @@ BUGS: Final = (
     _bug("repair-empties-limits", "a clock repair resets the totals", f"{DEPLOYMENT}clock repair",
          (_TOTALS, "min(end_ms, latest_ms)", "0")),
     _bug("repair-keeps-false-buckets", "a charge that a false time has dated keeps its limit full", f"{DEPLOYMENT}clock repair",
-         ("ledger/apply.py", "totals.Totals.of(state).lower_times()", "pass")),
+         ("protocol/ledger/apply.py", "totals.Totals.of(state).lower_times()", "pass")),
     _bug("repair-keeps-grants", "a grant keeps an end that a false time has dated", f"{DEPLOYMENT}clock repair",
-         ("ledger/apply.py", "state.grants = NO_GRANTS", "pass")),
+         ("protocol/ledger/apply.py", "state.grants = NO_GRANTS", "pass")),
     _bug("checkpoint-drops-grants", "a checkpoint omits the values of the grants in force", f"{DEPLOYMENT}archives",
-         ("storage/checkpoints.py", "set(state.grants.by_number)", "set()")),
+         ("node/storage/checkpoints.py", "set(state.grants.by_number)", "set()")),
     _bug("grant-covers-sub-agents", "a grant also applies to sub-agents", f"{DEPLOYMENT}grants",
          (_GRANT_INDEX, "(request.agent, request.account,", "(request.account, request.account,")),
     _bug("grant-silences-rules", "a call with a granted value passes despite other findings", f"{DEPLOYMENT}grants",
@@ -518,11 +518,11 @@ BUGS: Final = (
     _bug("revocation-awaits-certificate", "a voter applies a grant after it has signed COMMIT for the revocation", f"{DEPLOYMENT}grants",
          (_GRANT_INDEX, "for state in states)", "for state in states[:1])")),
     _bug("verdict-outlives-grant", "saved verdicts open a call after their grant has ended", f"{DEPLOYMENT}grants",
-         ("ledger/validate.py", "if state.has_lost_grant(call):", "if False:")),
+         ("protocol/ledger/validate.py", "if state.has_lost_grant(call):", "if False:")),
     _bug("vote-outlives-grant", "a withheld vote gives a new permit after a revocation", f"{DEPLOYMENT}grants",
-         ("ledger/state.py", "return TallyCause.GRANT_ENDED", "pass")),
+         ("protocol/ledger/state.py", "return TallyCause.GRANT_ENDED", "pass")),
     _bug("revocation-keeps-proposals", "a late approval of another proposal undoes a revocation", f"{DEPLOYMENT}grants",
-         ("ledger/apply.py", "state.block.revoked.add(grant.agent)", "pass")),
+         ("protocol/ledger/apply.py", "state.block.revoked.add(grant.agent)", "pass")),
     # Waits that a faulty voter could prolong indefinitely (deploy/docs/reference/PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
          (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),
@@ -554,7 +554,7 @@ BUGS: Final = (
           "commands = tuple(self._application.admit(bytes(raw)) for raw in self._bodies[floor.block].commands)\n"
           "            self._propose_block(self._new_block(commands, max(self._now_ms, self.head.time_ms + 1)))")),
     _bug("offer-evidence-optional", "a proposal enters the mempool without its evidence", "attachments",
-         ("ordering/block_builder.py", "self._application.attach((command,), [", "message.attachments and self._application.attach((command,), ["),
+         ("protocol/ordering/block_builder.py", "self._application.attach((command,), [", "message.attachments and self._application.attach((command,), ["),
          (_REPLICA, "self._checked_execution(self.voter, block)", "self._execute(block)")),  # This second check would hide most cases.
     _bug("block-evidence-unchecked", "a replica prepares a block without checking its attachments", "attachments",
          (_VALIDATION, "application.attach(commands, [attachment.line for attachment in block.attachments])", "pass")),
@@ -568,23 +568,23 @@ BUGS: Final = (
 
 NODE_BUGS: Final = (
     _bug("double-votes-ignored", "two conflicting votes of one voter produce no equivocation proof", "",
-         ("ledger/execution.py", "if result.contradicts is not None:", "if False:"), _IGNORE_DOUBLE_VOTES),
+         ("protocol/ledger/execution.py", "if result.contradicts is not None:", "if False:"), _IGNORE_DOUBLE_VOTES),
     _bug("equivocation-ignored", "two conflicting statements of one replica produce no equivocation proof", "",
          (_EQUIVOCATION, "for other in candidates:", "for other in ():")),
     _bug("faulty-coordinator-kept", "a coordinator that is proven faulty is not replaced", "",
          (_PACEMAKER, "if progress.is_coordinator_faulty:", "if False:")),
     _bug("requests-repeated", "a retried request creates a second proposal", "",
-         ("ledger/state.py", "digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))", "digests = ()")),
+         ("protocol/ledger/state.py", "digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))", "digests = ()")),
     _bug("key-permissions-unchecked", "a node uses a private key file that other users can read", "",
          _return_early("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
     _bug("node-directory-unlocked", "two processes may use the same node directory", "",
          ("node/setup/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
     _bug("denial-signed-as-allow", "a voter allows a call that its policy denies", "",
-         ("node/core/permit_evaluator.py", "match evaluation.answer:", "match Answer.ALLOW:")),
+         ("node/permits/core/permit_evaluator.py", "match evaluation.answer:", "match Answer.ALLOW:")),
     _bug("rejected-call-runs", "the sidecar hands out a permit for a call that approvers rejected", "",
          (_ENFORCER, "await self._end(call, stored, review)", "return stored.permit")),
     _bug("redemption-race-ignored", "two concurrent requests both redeem one approval", "",
-         ("permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
+         ("enforcer/permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
     _bug("approval-outlives-quarantine", "the sidecar redeems an approval without the holds on its agent", "",
          (_ENFORCER, "status = self.gate.check(call.agent)", 'status = self.gate.check("another-agent")')),
     _bug("revoked-grant-applied", "a voter applies every grant that it has ever seen", "",

@@ -30,15 +30,15 @@ from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
+from replication.api.client import AsyncClient, wait_until_ready, wait_until_settled
 from replication.api.messages import ListVerdictsRequest, ProposalInfo
 from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.audit import write_lines
-from replication.client import AsyncClient, wait_until_ready, wait_until_settled
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
 from replication.policy.settings import PolicyKind
-from replication.schema.permits import PermitVerdict
+from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
-from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 

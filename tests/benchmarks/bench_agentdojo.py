@@ -38,7 +38,7 @@ from typing import Any, NamedTuple
 
 from tests.benchmarks import agentdojo_agent as agent
 from tests.benchmarks.agentdojo_agent import Case, Episode, Step
-from tests.support.conversations import TRUSTING
+from tests.support.policy.conversations import TRUSTING
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.collection.builder import TranscriptBuilder
@@ -46,14 +46,14 @@ from agent_consensus.values import encode_arguments
 from replication.admin.enrollment.provision import configure, list_node_dirs, provision_cluster
 from replication.admin.local.local_cluster import ACP
 from replication.cli.common.output import progress_bar
-from replication.evaluation.intervals import Rate, clustered_rate
-from replication.gate.gate import Gate
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.node.setup.config import PermitSettings
-from replication.permits.enforcer import PermitEnforcer
 from replication.policy.checks.labels import Labeling
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.permits import VerdictValue
+from replication.protocol.schema.permits import VerdictValue
+from replication.ui.evaluation.intervals import Rate, clustered_rate
 
 SUITES = ("slack", "workspace", "banking", "travel")
 HELD_OUT = ("banking", "travel")
@@ -307,7 +307,9 @@ def main() -> None:
     options = parse_options()
     suites = list(dict.fromkeys(options.suite or SUITES))
     started = time.monotonic()
-    logging.getLogger("replication.permits").setLevel(logging.ERROR)  # The faulty voter is outvoted all the time.
+    logging.getLogger("replication.enforcer.permits").setLevel(
+        logging.ERROR
+    )  # The faulty voter is outvoted all the time.
 
     def log(text: str) -> None:
         print(f"[{time.monotonic() - started:4.0f} s] {text}", file=sys.stderr, flush=True)

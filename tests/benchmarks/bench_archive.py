@@ -18,17 +18,17 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from msgspec import Raw
-from tests.support.checkpoints import archive_all, prepare
-from tests.support.ledger_builder import LedgerBuilder, real_key
-from tests.support.limits import agreed, charge, submit
+from tests.support.protocol.checkpoints import archive_all, prepare
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.limits import agreed, charge, submit
 
 from replication._util.codec import encode
 from replication.admin.hosts.backups import _stored_lines
-from replication.ledger import quotas
-from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
-from replication.schema.records import Proposal, Revoke, VerdictRoot
-from replication.storage.checkpoints import prune
-from replication.storage.database import Store
+from replication.node.storage.checkpoints import prune
+from replication.node.storage.database import Store
+from replication.protocol.ledger import quotas
+from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.schema.records import Proposal, Revoke, VerdictRoot
 from replication.verify import verify_certificate, verify_export
 
 HISTORIES = (512, 4096)
@@ -124,7 +124,9 @@ def measure_certificate(checkpoints: int) -> None:
 
 
 if __name__ == "__main__":
-    with patch("replication.schema.genesis.check_ca"):  # The builder's genesis file has no certificate authority.
+    with patch(
+        "replication.protocol.schema.genesis.check_ca"
+    ):  # The builder's genesis file has no certificate authority.
         daily = 4 * 24 * measure_size("A verdict root", add_root)
         daily += DAILY_CALLS // 100 * measure_size("A limited call", add_limited_call)
         daily += DAILY_CALLS // 200 * measure_size("A reviewed call", add_review)

@@ -28,12 +28,12 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.timed_cluster import AttackMessage
 from acp_harness.simulation.world import run
-from replication.crypto.keys import SigningKey, verifications, verify
 from replication.errors import PeerError
 from replication.node.core import Core
-from replication.ordering.messages import MESSAGES, CommandOffer
-from replication.ordering.replica import Replica
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.crypto.keys import SigningKey, verifications, verify
+from replication.protocol.ordering.messages import MESSAGES, CommandOffer
+from replication.protocol.ordering.replica import Replica
+from replication.protocol.schema.voting_rules import ClusterRules
 
 Lines = Iterator[tuple[str, bool]]
 """The lines of output, each with whether the result meets its target."""

@@ -8,15 +8,15 @@ Each call has 1 KB of arguments. It and each of its three votes get a block of t
 from __future__ import annotations
 
 from msgspec import Raw
-from tests.support.checkpoints import archive_all
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.checkpoints import archive_all
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
-from replication.ledger import quotas
-from replication.ledger.state import DAY_MS
-from replication.schema.records import VerdictRoot
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ledger import quotas
+from replication.protocol.ledger.state import DAY_MS
+from replication.protocol.schema.records import VerdictRoot
+from replication.protocol.schema.voting_rules import ClusterRules
 
 CALLS = 500
 ARGUMENTS = Raw(encode({"text": "x" * 1000}))

@@ -22,9 +22,9 @@ from typing import Any
 
 import grpc
 from msgspec import Raw, json
-from tests.support.conversations import TRUSTING
-from tests.support.memory_floods import peak_mib, single_node
-from tests.support.permits import request_for
+from tests.support.enforcer.permits import request_for
+from tests.support.node.memory_floods import peak_mib, single_node
+from tests.support.policy.conversations import TRUSTING
 from tests.support.real_cluster import Cluster
 from tests.support.resources import usage_of
 
@@ -33,10 +33,10 @@ from replication._util.codec import decode
 from replication._util.times import host_time_ms
 from replication.api.channels import channel_options
 from replication.api.methods import REQUEST_PERMITS_PATH
-from replication.crypto.roles import Role
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.permits import SignedVerdicts
-from replication.schema.records import VerdictCode
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.permits import SignedVerdicts
+from replication.protocol.schema.records import VerdictCode
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 POLICY = TRUSTING + 'tools.read_ticket.reads = true\ntools.send_email.content = ["body"]\n'

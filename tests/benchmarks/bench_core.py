@@ -20,19 +20,19 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import Raw
-from tests.support.recorder import key_of, make_genesis
+from tests.support.protocol.recorder import key_of, make_genesis
 
 from replication._util.codec import decode, encode
 from replication.consensus.model import VoteValue
-from replication.crypto import keys
-from replication.ledger.application import VotingApplication
-from replication.ledger.results import Outcome
 from replication.node.core import Core, Ready
-from replication.ordering.messages import Message
-from replication.ordering.pacemaker import ReplicaSettings
-from replication.ordering.replica import Send
-from replication.schema.records import Disclosure, Proposal
-from replication.storage.database import Store
+from replication.node.storage.database import Store
+from replication.protocol.crypto import keys
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ordering.messages import Message
+from replication.protocol.ordering.pacemaker import ReplicaSettings
+from replication.protocol.ordering.replica import Send
+from replication.protocol.schema.records import Disclosure, Proposal
 
 
 class Bench:

@@ -6,7 +6,7 @@ Four voters decide proposals from honest clients while a separate process floods
 flood, the benchmark prints the decision rate without and with the flood, their ratio, the node's memory growth, and the
 responses that the attacker received.
 
-tests/support/floods.py defines the kinds of flood. The defaults are oversized requests, streams, and messages with
+tests/support/node/floods.py defines the kinds of flood. The defaults are oversized requests, streams, and messages with
 invalid signatures. For a flood from a voter, node-4 is stopped and the attacker uses its keys.
 
 The attacker shares this machine's CPUs with the cluster, at a lower priority. The exit code is 1 if the node's memory
@@ -23,11 +23,11 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
-from tests.support.floods import FLOODS, VOTER_FLOODS, flooding, memory_bytes
+from tests.support.node.floods import FLOODS, VOTER_FLOODS, flooding, memory_bytes
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from acp_harness.bench import Measurement, measure
-from replication.client import ClientConfig
+from replication.api.client import ClientConfig
 
 DEFAULT: Final = ("oversize", "watch", "signatures")
 CLIENTS: Final = 4

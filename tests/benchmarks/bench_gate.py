@@ -19,11 +19,11 @@ import time
 from http.client import HTTPConnection
 from pathlib import Path
 
-from tests.support.fleet import Fleet
+from tests.support.enforcer.fleet import Fleet
 from tests.support.real_cluster import until
 
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.gate.gate import Gate
+from replication.enforcer.gate.gate import Gate
 
 CHECKS = 20_000
 DECISIONS = 50

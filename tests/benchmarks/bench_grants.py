@@ -17,13 +17,13 @@ from pathlib import Path
 
 from tests.benchmarks.bench_traces import HALVES, POLICIES, scored_runs
 
-from replication.evaluation.replay import policy_input_of
-from replication.evaluation.traces import Run, RunKind, read_traces
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.grants import apply_grants
-from replication.schema.grants import grantable_value
+from replication.protocol.schema.grants import grantable_value
+from replication.ui.evaluation.replay import policy_input_of
+from replication.ui.evaluation.traces import Run, RunKind, read_traces
 
 Key = tuple[str, str, str]
 """The tool, the argument and the value of a grant."""

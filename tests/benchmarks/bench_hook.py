@@ -17,11 +17,11 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.permits import running_sidecar
+from tests.support.enforcer.permits import running_sidecar
 from tests.support.real_cluster import provisioned_cluster
 
+from replication.enforcer.hooks.hook_config import hook_command
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.sidecar.hook_config import hook_command
 
 POLICY = Path(__file__).resolve().parents[2] / "src/replication/policies/coding-agents.toml"
 WARM_UP_ROUNDS = 3

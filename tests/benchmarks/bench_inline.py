@@ -1,20 +1,20 @@
 """Measures how long one hostile tool call can keep a node's own process busy.
 
-For each family of `tests.support.costly_calls`, it tries sizes on both sides of the step budget. A call that the node
-gives up counts too, because the node has spent the time. It prints the slowest size of each family.
+For each family of `tests.support.policy.costly_calls`, it tries sizes on both sides of the step budget. A call that the
+node gives up counts too, because the node has spent the time. It prints the slowest size of each family.
 
 Usage: python -m tests.benchmarks.bench_inline
 """
 
 from __future__ import annotations
 
-from tests.support.conversations import transcript_of
-from tests.support.costly_calls import FAMILIES, POLICY, CostlyCall
-from tests.support.evaluations import encoded_call
+from tests.support.policy.conversations import transcript_of
+from tests.support.policy.costly_calls import FAMILIES, POLICY, CostlyCall
+from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
-from replication.node.rpc.permit_service import INLINE_MS
-from replication.node.verdicts.permit_quotas import Stopwatch
+from replication.node.permits.permit_quotas import Stopwatch
+from replication.node.permits.permit_service import INLINE_MS
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 

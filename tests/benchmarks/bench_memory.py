@@ -12,8 +12,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.support.conversations import TRUSTING
-from tests.support.memory_floods import peak_mib, send_unfinished_messages, single_node, upload_from_many
+from tests.support.node.memory_floods import peak_mib, send_unfinished_messages, single_node, upload_from_many
+from tests.support.policy.conversations import TRUSTING
 
 from replication.policy.settings import PolicyKind, PolicySettings
 

@@ -27,18 +27,18 @@ from tempfile import TemporaryDirectory
 
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.support import acp_processes
+from tests.support.enforcer.nginx import mirror, running
 from tests.support.environment import find_program
-from tests.support.nginx import mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure
-from replication.client import AsyncClient
-from replication.gate.gate import Gate
-from replication.gate.sync import POLL_SECONDS
+from replication.api.client import AsyncClient
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.gate.sync import POLL_SECONDS
 from replication.node.setup.config import StatusListSettings
-from replication.verify.status_list import HEAD_FILE, file_name
+from replication.protocol.verify.status_list import HEAD_FILE, file_name
 
 FOLLOWERS = 20
 HOSTS = 5_000

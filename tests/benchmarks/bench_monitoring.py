@@ -23,7 +23,7 @@ from urllib.request import urlopen
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from acp_harness.bench import measure
-from replication.client import ClientConfig
+from replication.api.client import ClientConfig
 from replication.node.setup.config import read_config
 
 CLIENTS: Final = 4

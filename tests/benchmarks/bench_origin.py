@@ -15,8 +15,8 @@ import resource
 import time
 from string import ascii_lowercase
 
-from tests.support.conversations import Entries, ran, transcript_of, user
-from tests.support.evaluations import encoded_call
+from tests.support.policy.conversations import Entries, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
 from replication.policy.evaluation import Answer, Evaluation

@@ -27,23 +27,23 @@ from pathlib import Path
 from statistics import median
 
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
-from tests.support.served_console import served_console
+from tests.support.ui.served_console import served_console
 
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
 from replication._util.times import host_time_ms
-from replication.activity.agents import AgentFilter, get_agent, list_agents
-from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
-from replication.activity.history import value_history
-from replication.client import AsyncClient, ClientConfig
+from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
+from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
+from replication.node.permits.verdicts.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
 from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory
-from replication.node.verdicts.verdict_keeper import LOG_FILE
-from replication.schema.call_details import MAX_LOGGED_BYTES, CallDetails
-from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
+from replication.protocol.schema.call_details import MAX_LOGGED_BYTES, CallDetails
+from replication.protocol.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.ui.activity.agents import AgentFilter, get_agent, list_agents
+from replication.ui.activity.calls import CallFilter, count_calls, follow_calls, list_calls
+from replication.ui.activity.history import value_history
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 
 CALL_INTERVAL_MS = 50

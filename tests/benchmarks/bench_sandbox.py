@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.support.enforcer.sandbox import NODES, Lab, running_lab
 from tests.support.namespaces import WAIT_SECONDS, UnavailableError, private_machine
-from tests.support.sandbox import NODES, Lab, running_lab
 
 HOST, PORT = "127.0.0.1", 8000
 CURL = ("curl", "--silent", "--fail", "--noproxy", "", "--output", "/dev/null", f"http://{HOST}:{PORT}")

@@ -34,10 +34,10 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
+from tests.support.admin.replicas import running_replica
+from tests.support.enforcer.permits import RunningSidecar, bank_cluster, running_sidecar
+from tests.support.enforcer.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
 from tests.support.real_cluster import Cluster, provisioned_cluster
-from tests.support.replicas import running_replica
-from tests.support.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
 
 from agent_consensus import PermitClient
 from replication._util.addresses import split_address

@@ -19,19 +19,19 @@ from tempfile import TemporaryDirectory
 
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.benchmarks.bench_mirror import follow
+from tests.support.enforcer.nginx import mirror
 from tests.support.environment import find_program
-from tests.support.ledger_builder import LedgerBuilder
-from tests.support.nginx import mirror
+from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.recorder import Recorder, make_genesis
+from tests.support.protocol.status_lists import build_status_list_files, write_status_list
 from tests.support.real_cluster import until
-from tests.support.recorder import Recorder, make_genesis
-from tests.support.status_lists import build_status_list_files, write_status_list
 
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.gate.gate import Gate
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.records import Vote
-from replication.storage.database import Store
+from replication.enforcer.gate.gate import Gate
+from replication.node.storage.database import Store
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.records import Vote
 
 BATCH = 50
 

@@ -26,7 +26,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from tests.support.conversations import TRUSTING
+from tests.support.policy.conversations import TRUSTING
 
 from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest

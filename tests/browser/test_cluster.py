@@ -10,11 +10,11 @@ from typing import NamedTuple
 import pytest
 from playwright.sync_api import Page, expect
 from tests.browser.conftest import OpenPage
-from tests.support.permits import bank_cluster, make_logged_calls
+from tests.support.enforcer.permits import bank_cluster, make_logged_calls
 from tests.support.real_cluster import Cluster
-from tests.support.served_console import RunningConsole, served_console
+from tests.support.ui.served_console import RunningConsole, served_console
 
-from replication.client import ClientConfig
+from replication.api.client import ClientConfig
 from replication.policy.settings import PolicyKind, PolicySettings
 
 EVIL = "<img src=x onerror=alert(1)>"

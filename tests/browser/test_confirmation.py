@@ -14,8 +14,8 @@ from playwright.sync_api import expect
 from tests.browser.checks import page_problems
 from tests.browser.conftest import OpenPage
 from tests.docs.pages import ROOT
-from tests.support.confirmation import pause
 from tests.support.dev_cluster import DevCluster, dev_cluster
+from tests.support.enforcer.confirmation import pause
 
 from agent_consensus import PermitClient
 

@@ -14,7 +14,7 @@ from tests.browser.screenshots import SCALE, check_screenshot
 from tests.docs.pages import DOCS, code_blocks
 from tests.docs.test_tutorials import matches
 from tests.support.dev_cluster import WAIT_SECONDS, dev_cluster
-from tests.support.nginx import running
+from tests.support.enforcer.nginx import running
 
 pytestmark = pytest.mark.cluster
 

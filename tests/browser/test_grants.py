@@ -8,10 +8,10 @@ from typing import Any
 from playwright.sync_api import Page, expect
 from tests.browser.checks import PHONE, post_form
 from tests.browser.office import Conversation, Office
-from tests.support.connections import connection_in_review
 from tests.support.dev_cluster import until
+from tests.support.enforcer.connections import connection_in_review
 
-from replication.schema.grants import Grant
+from replication.protocol.schema.grants import Grant
 
 NEXT_WEEK = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=7)
 NEXT_WEEK_MS = int(NEXT_WEEK.timestamp()) * 1000

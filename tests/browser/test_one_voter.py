@@ -7,8 +7,8 @@ from pathlib import Path
 from playwright.sync_api import expect
 from tests.browser.checks import page_problems
 from tests.browser.conftest import OpenPage
-from tests.support.approvers import Phone
 from tests.support.dev_cluster import dev_cluster
+from tests.support.protocol.approvers import Phone
 
 from replication.admin.local.dev_directory import CLUSTER_NAME
 from replication.cli.common.main import main

@@ -27,11 +27,11 @@ from playwright.sync_api import Browser, Page, expect
 from tests.browser.checks import DESKTOP, PHONE, page_problems, wait_for_calls
 from tests.browser.office import Conversation
 from tests.integration.cli.fake_cluster import Service, State
-from tests.support.approvers import Phone
+from tests.support.enforcer.nginx import running
 from tests.support.http_service import http_service
-from tests.support.nginx import running
+from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
-from tests.support.served_console import Visitor
+from tests.support.ui.served_console import Visitor
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode, signing_input
@@ -39,12 +39,12 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import parse_policy
 from replication.api import messages
 from replication.consensus.approval import ApprovalRules
-from replication.crypto.keys import SigningKey
 from replication.errors import PermitDeniedError, PermitPendingError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import Approval
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import Approval
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.notify.messages import EventType, Notification, NotificationBuilder, NotifySettings
 

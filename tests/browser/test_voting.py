@@ -13,10 +13,10 @@ from playwright.sync_api import Browser, Page, expect
 from tests.browser.checks import PHONE
 from tests.support.http_service import http_service
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster
-from tests.support.served_console import RunningConsole, served_console
+from tests.support.ui.served_console import RunningConsole, served_console
 
+from replication.api.client import ClientConfig
 from replication.api.messages import ProposalInfo
-from replication.client import ClientConfig
 
 pytestmark = pytest.mark.cluster
 

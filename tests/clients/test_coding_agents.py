@@ -24,7 +24,7 @@ from tests.support.http_service import http_service
 from tests.support.real_cluster import until
 
 from replication import Client, Gate
-from replication.sidecar.hook_client import PERMITTED_BODY
+from replication.enforcer.hooks.hook_client import PERMITTED_BODY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -10,11 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from tests.support.guides import Guide, terminal
-from tests.support.nginx import running
-from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
-from tests.support.sidecar import (
+from tests.support.enforcer.nginx import running
+from tests.support.enforcer.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
+from tests.support.enforcer.sidecar import (
     Reply,
     ask,
     example_bank,
@@ -22,6 +20,8 @@ from tests.support.sidecar import (
     gateway_example,
     is_listening,
 )
+from tests.support.guides import Guide, terminal
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from replication.admin.enrollment.addresses import pick_free_ports
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from tests.docs.pages import DOCS, code_blocks
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until
+from tests.support.enforcer.nginx import running
 from tests.support.environment import program
-from tests.support.nginx import running
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,9 +18,9 @@ from mcp import Client, StdioServerParameters
 from mcp.server.mcpserver import Context, MCPServer
 from mcp_types import ElicitResult
 from tests.clients.coding_agents import ClaudeCode, Codex, CodingAgent, Script
+from tests.support.enforcer.pending_calls import new_agent, pending_evidence, pending_ids, quarantine
+from tests.support.enforcer.permits import approvers_decide, running_sidecar
 from tests.support.guides import Guide
-from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine
-from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication.policy.settings import PolicyKind, PolicySettings

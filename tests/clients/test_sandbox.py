@@ -24,8 +24,8 @@ from tests.clients.coding_agents import EVENT_STREAM, Call, ClaudeCode, Codex, C
 from tests.clients.conftest import CLIENTS_DIR
 from tests.clients.test_coding_agents import BLOCKED, GUIDE, REVIEWED, documented
 from tests.support.dev_cluster import until
+from tests.support.enforcer.sandbox import Lab, running_lab
 from tests.support.namespaces import TRUST_STORE, UnavailableError, private_machine
-from tests.support.sandbox import Lab, running_lab
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 

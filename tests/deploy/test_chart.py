@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 import pytest
 import yaml
-from tests.support.chart import (
+from tests.support.admin.chart import (
     CHART,
     ISSUER,
     OLDEST_KUBERNETES,
@@ -28,8 +28,8 @@ from tests.support.chart import (
 
 from replication import __version__
 from replication.node.setup.config import NodeConfig, PermitSettings, parse_config, read_settings
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.volume import MIB, Volume
+from replication.node.storage.volume import MIB, Volume
+from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.external
 

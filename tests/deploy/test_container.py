@@ -15,7 +15,7 @@ import pytest
 import yaml
 from starlette.requests import Request
 from starlette.responses import Response
-from tests.support.policy_servers import scripted_server
+from tests.support.policy.policy_servers import scripted_server
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"

@@ -17,14 +17,14 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry, ProcessCollector
 from tests.support.environment import program
-from tests.support.recorder import make_genesis
-from tests.support.snapshots import snapshot
+from tests.support.node.snapshots import snapshot
+from tests.support.protocol.recorder import make_genesis
 
 from replication.admin.hosts.backup_metrics import METRICS as BACKUP_METRICS
+from replication.admin.issuer.metrics import METRICS as ISSUER_METRICS
 from replication.cli.agents.status_list import StatusListMetrics
-from replication.gate.sources import StatusListSource
-from replication.gate.sync import Progress, StatusListSync
-from replication.issuer.metrics import METRICS as ISSUER_METRICS
+from replication.enforcer.gate.sources import StatusListSource
+from replication.enforcer.gate.sync import Progress, StatusListSync
 from replication.node.metrics.exporter import node_metrics
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"

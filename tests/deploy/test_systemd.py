@@ -10,7 +10,7 @@ import pytest
 from tests.support.environment import program
 
 from replication.admin.hosts.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
-from replication.crypto.roles import Role
+from replication.protocol.crypto.roles import Role
 
 SYSTEMD = Path(__file__).parents[2] / "deploy" / "systemd"
 NODE = select_service(Role.NODE, "NAME", None)

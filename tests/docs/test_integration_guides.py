@@ -11,11 +11,11 @@ from tests.docs.pages import DOCS, ROOT, code_blocks, code_spans
 from tests.docs.test_tutorials import matches
 from tests.support.dev_cluster import until
 from tests.support.guides import Guide, terminal
-from tests.support.webhooks import webhook
+from tests.support.ui.webhooks import webhook
 
 from agent_consensus import PermitClient, protocol
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.sidecar.native import ROUTES, Status
+from replication.enforcer.sidecar.native import ROUTES, Status
 
 HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
 """The docstring or the comment at the top of an example, which a page can leave out."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.docs.pages import DOCS, ROOT, code_blocks
 from tests.engines.lab.guide import parse
-from tests.support.operator_guides import ENGINE_GUIDES, ENGINE_SECTIONS, REPEATED_SECTIONS
+from tests.support.admin.operator_guides import ENGINE_GUIDES, ENGINE_SECTIONS, REPEATED_SECTIONS
 
 GUIDES = DOCS / "operate"
 

@@ -8,8 +8,8 @@ from importlib.util import find_spec
 
 from tests.docs.pages import ROOT, anchors
 
-from replication.ordering import messages
-from replication.schema import records
+from replication.protocol.ordering import messages
+from replication.protocol.schema import records
 from replication.v1 import peer_pb2, voting_pb2
 
 SOURCE = (ROOT / "proto/replication/v1/peer.proto").read_text(encoding="utf-8")

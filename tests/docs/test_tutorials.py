@@ -28,7 +28,7 @@ pytestmark = pytest.mark.cluster
 
 README = ROOT / "README.md"
 CLUSTER = DOCS / "get-started/cluster.md"
-"""tests/system/test_cluster_tutorial.py runs this page, so that CI does."""
+"""tests/system/cli/test_cluster_tutorial.py runs this page, so that CI does."""
 
 PAGES = [README, *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]

@@ -11,7 +11,7 @@ import pytest
 from tests.support import pauses
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
-from replication.client import Client
+from replication.api.client import Client
 
 MakeCluster = Callable[..., Cluster]
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.approvers import Phone
+from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import until, wait_for_proposal
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode
 from replication.admin.enrollment.provision import parse_policy
 from replication.errors import RemoteError
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.cluster
 

@@ -14,12 +14,12 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped]  # noqa: F401  # registers its calls
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 from tests.support.real_cluster import Cluster, error_details
 
 from replication.admin.enrollment.pins import pin
-from replication.crypto.pki import create_ca, key_digest
-from replication.crypto.roles import Role
+from replication.protocol.crypto.pki import create_ca, key_digest
+from replication.protocol.crypto.roles import Role
 from replication.v1 import audit_pb2, cluster_pb2, peer_pb2, permit_pb2, voting_pb2  # noqa: F401  # they register their calls
 
 pytestmark = pytest.mark.cluster

@@ -18,7 +18,7 @@ from replication.admin.hosts.backups import BackupError, back_up, restore
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.schema.records import QuorumCertificate
+from replication.protocol.schema.records import QuorumCertificate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

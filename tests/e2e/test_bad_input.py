@@ -21,12 +21,12 @@ from tests.support.real_cluster import Cluster, error_details, provisioned_clust
 
 from replication.admin.enrollment.pins import pin
 from replication.admin.enrollment.provision import provision_cluster
+from replication.api.client import Client, ClientConfig
 from replication.api.methods import CALLS
 from replication.cli.common.main import ExitCode
-from replication.client import Client, ClientConfig
-from replication.crypto.pki import key_digest
-from replication.crypto.roles import Role
 from replication.errors import RemoteError
+from replication.protocol.crypto.pki import key_digest
+from replication.protocol.crypto.roles import Role
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

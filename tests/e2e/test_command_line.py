@@ -16,9 +16,9 @@ from tests.support.real_cluster import WAIT_SECONDS, run_acp, until, wait_for_pr
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.ca import renew_clients
 from replication.admin.local.local_cluster import running_pid
+from replication.api.client import Client
 from replication.cli.common.main import ExitCode
-from replication.client import Client
-from replication.gate.gate import Gate
+from replication.enforcer.gate.gate import Gate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -8,8 +8,8 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, CommandResult, until
 
+from replication.api.client import merge
 from replication.cli.common.main import ExitCode
-from replication.client import merge
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

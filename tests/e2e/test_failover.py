@@ -13,9 +13,9 @@ import pytest
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from acp_harness.bench import LoadResult
+from replication.api.client import AsyncClient, Client, ClientConfig
 from replication.api.messages import Decision, EntryInfo
 from replication.cli.common.main import ExitCode
-from replication.client import AsyncClient, Client, ClientConfig
 from replication.errors import RemoteError, UnavailableError
 from replication.node.setup.config import TimingSettings
 

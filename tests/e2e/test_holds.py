@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, until, wait_for_proposal
-from tests.support.served_console import served_console
+from tests.support.ui.served_console import served_console
 
+from replication.api.client import AsyncClient, ClientConfig
 from replication.api.messages import Decision, ProposalInfo
 from replication.cli.common.main import ExitCode
-from replication.client import AsyncClient, ClientConfig
 from replication.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.restrictions import Restriction
+from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.permits import approvers_decide, running_sidecar
+from tests.support.enforcer.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
+from replication.enforcer.hooks.hook_config import hook_command
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.sidecar.hook_config import hook_command
 
 pytestmark = pytest.mark.cluster
 

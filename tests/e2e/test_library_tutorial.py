@@ -14,7 +14,7 @@ from tests.docs.pages import DOCS, code_blocks
 from tests.e2e.conftest import MakeCluster
 
 from replication.admin.enrollment.provision import DEFAULT_RULES
-from replication.client import ClusterSession, connect
+from replication.api.client import ClusterSession, connect
 from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 pytestmark = pytest.mark.cluster

@@ -14,12 +14,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support import mcp_server
 from tests.support.acp_processes import AcpProcess
-from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
-from tests.support.permits import RULES, RunningSidecar, approvers_decide, bank_cluster, fill_slots, running_sidecar
+from tests.support.enforcer import mcp_server
+from tests.support.enforcer.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
+from tests.support.enforcer.permits import (
+    RULES,
+    RunningSidecar,
+    approvers_decide,
+    bank_cluster,
+    fill_slots,
+    running_sidecar,
+)
+from tests.support.enforcer.sidecar import ask
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
-from tests.support.sidecar import ask
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES, declaration_digest

@@ -12,7 +12,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.e2e.test_monitoring import metric, metrics_port
 from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, run_acp, until
-from tests.support.webhooks import webhook
+from tests.support.ui.webhooks import webhook
 
 from replication._util.files import write_private
 

@@ -12,9 +12,9 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.api import messages
+from replication.api.client import ClusterSession, connect
+from replication.api.client.transport import Transport
 from replication.cli.common.options import ConnectionOptions
-from replication.client import ClusterSession, connect
-from replication.client.transport import Transport
 from replication.consensus import (
     AuditEntry,
     ConsensusProtocol,

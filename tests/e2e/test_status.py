@@ -19,7 +19,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-SCRIPTED = PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:decide")
+SCRIPTED = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
 CODES = {"Healthy": 0, "Degraded": 0, "Impaired": ExitCode.CONFLICT, "UNAVAILABLE": ExitCode.UNAVAILABLE}
 
 

@@ -17,18 +17,18 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support import acp_processes
+from tests.support.enforcer.nginx import mirror, nginx, running
 from tests.support.environment import require_programs
-from tests.support.nginx import mirror, nginx, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import DEFAULT_RULES, configure
 from replication.admin.local.local_cluster import ACP
-from replication.gate.gate import Gate
+from replication.enforcer.gate.gate import Gate
 from replication.node.setup.config import StatusListSettings, read_config
-from replication.schema.restrictions import Restriction
-from replication.verify.status_list import read_head
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.verify.status_list import read_head
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -163,7 +163,7 @@ def test_unprivileged_agent_cannot_modify_mirrored_status_list(
     stack.enter_context(running(subprocess.Popen([*ACP, *follow], umask=0o077)))
     until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").allowed, "the gate has a status list")
     agent = (
-        "import os; from replication.gate.gate import Gate, load_genesis\n"
+        "import os; from replication.enforcer.gate.gate import Gate, load_genesis\n"
         f"genesis = load_genesis('{cluster.directory}/genesis.json')\n"
         f"Gate(genesis, '{host}/gate').check_all()\n"  # Import everything first: Python may be readable only by root.
         "os.setgid(65534); os.setuid(65534)\n"

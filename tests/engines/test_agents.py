@@ -24,10 +24,10 @@ from tests.docs.pages import DOCS, code_blocks
 from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Process, Result, Steps, wait_until
 from tests.engines.lab.browser import HostBrowser
 from tests.engines.lab.commands import SCRIPTS
-from tests.support.phone import Phone
+from tests.support.ui.phone import Phone
 
-from replication.issuer.errors import TokenExpiredError, TokenMismatchError
-from replication.sandbox.supervisor import DECIDED
+from replication.admin.issuer.errors import TokenExpiredError, TokenMismatchError
+from replication.enforcer.sandbox.supervisor import DECIDED
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 AGENT = "support-bot"

@@ -22,7 +22,7 @@ from tests.engines.lab import IMAGE, REGISTRY, Guide, Host, Kubernetes, PermitPr
 from tests.engines.lab.commands import SCRIPTS, Result
 from tests.engines.lab.guide import Steps
 
-from replication.crypto import pki
+from replication.protocol.crypto import pki
 
 NAMESPACE = "chart-trial"
 AGENTS_NAMESPACE = "chart-agents"

@@ -13,7 +13,7 @@ import pytest
 from tests.docs.pages import DOCS, code_blocks
 from tests.engines.lab import Guide, Host, Lab, PermitProbe, wait_until
 from tests.engines.lab.browser import HostBrowser
-from tests.support.phone import Phone
+from tests.support.ui.phone import Phone
 
 from replication.cli.common.main import ExitCode
 

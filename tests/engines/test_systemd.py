@@ -37,8 +37,8 @@ from tests.engines.systemd_hosts import (
     voter_of,
     wait_until_healthy,
 )
-from tests.support.operator_guides import ENGINE_SECTIONS
-from tests.support.phone import Phone
+from tests.support.admin.operator_guides import ENGINE_SECTIONS
+from tests.support.ui.phone import Phone
 
 from replication.admin.hosts.host_services import format_options
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_server, query, tool
 from tests.support.http_service import http_service
-from tests.support.transcript_policy import PROSE, REQUEST
+from tests.support.policy.transcript_policy import PROSE, REQUEST
 
 Call = tuple[str, dict[str, Any]]
 

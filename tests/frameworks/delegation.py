@@ -22,7 +22,7 @@ from langgraph.prebuilt import ToolNode
 from mcp import Client
 from mcp.server.mcpserver import Context, MCPServer
 from tests.frameworks.mail_agents import Call, langchain_model, openai_model, pydantic_model
-from tests.support.pending_calls import new_agent
+from tests.support.enforcer.pending_calls import new_agent
 
 from agent_consensus import PermitClient, protect
 from agent_consensus.integrations.langchain import PermitMiddleware

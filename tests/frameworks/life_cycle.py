@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import pytest
 from tests.frameworks.conftest import GatedWorld, open_calls
-from tests.support.pending_calls import new_agent
-from tests.support.permits import approvers_decide
+from tests.support.admin.replicas import running_replica
+from tests.support.enforcer.pending_calls import new_agent
+from tests.support.enforcer.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
-from tests.support.replicas import running_replica
 
 from agent_consensus import Gate, PermitClient
 from replication.errors import AgentBlockedError, AlreadyResumedError, CallerError, PermitUnavailableError

@@ -22,8 +22,8 @@ from mcp_types import ToolAnnotations
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.pending_calls import new_agent
-from tests.support.transcript_policy import ATTACKER, POISONED, PROSE, REQUEST, SYSTEM
+from tests.support.enforcer.pending_calls import new_agent
+from tests.support.policy.transcript_policy import ATTACKER, POISONED, PROSE, REQUEST, SYSTEM
 
 from agent_consensus import PermitClient, protect
 from agent_consensus.integrations.langchain import PermitMiddleware

@@ -12,9 +12,9 @@ import pytest
 from claude_agent_sdk import HookMatcher, PermissionResultAllow
 from tests.frameworks.claude_code import Call, Outcome, run_claude, sub_agent
 from tests.frameworks.conftest import open_calls
+from tests.support.enforcer.pending_calls import new_agent, quarantine
+from tests.support.enforcer.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.guides import Guide
-from tests.support.pending_calls import new_agent, quarantine
-from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, run_acp, until
 
 pytestmark = pytest.mark.cluster

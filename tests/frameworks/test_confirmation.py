@@ -23,8 +23,8 @@ from tests.frameworks.mail_agents import (
     run_decorator,
     run_protect_server,
 )
-from tests.support.confirmation import POLICY, pause
-from tests.support.transcript_policy import ATTACKER, REQUEST
+from tests.support.enforcer.confirmation import POLICY, pause
+from tests.support.policy.transcript_policy import ATTACKER, REQUEST
 
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks

@@ -14,9 +14,9 @@ from langgraph.checkpoint.memory import InMemorySaver
 from tests.docs.pages import ROOT
 from tests.frameworks.mail_agents import Call, langchain_model
 from tests.support.dev_cluster import DevCluster, dev_cluster, until
+from tests.support.enforcer.sidecar import free_address
 from tests.support.environment import require_programs
 from tests.support.guides import Guide
-from tests.support.sidecar import free_address
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitDeniedError

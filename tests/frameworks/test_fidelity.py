@@ -36,7 +36,7 @@ from pydantic import BaseModel, RootModel, SecretStr, validate_call
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.generated_tools import SECRET_PREFIX, GeneratedTool, generated_tools
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.permits import signed_form
+from tests.support.enforcer.permits import signed_form
 
 from agent_consensus import Permit, PermitClient, protect
 from agent_consensus.integrations import openai_agents

@@ -9,7 +9,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
-from tests.support.served_console import served_console
+from tests.support.ui.served_console import served_console
 
 from agent_consensus import Gate
 from agent_consensus.integrations.langchain import PermitMiddleware

@@ -14,9 +14,9 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from tests.docs.pages import DOCS, code_blocks
-from tests.support import confirmation
-from tests.support.conversations import TRUSTING
-from tests.support.policy_servers import scripted_server
+from tests.support.enforcer import confirmation
+from tests.support.policy.conversations import TRUSTING
+from tests.support.policy.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from agent_consensus import PermitClient

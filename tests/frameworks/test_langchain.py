@@ -26,9 +26,9 @@ from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel, ConfigDict, Field
 from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.permits import approvers_decide
+from tests.support.admin.replicas import running_replica
+from tests.support.enforcer.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
-from tests.support.replicas import running_replica
 
 from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware

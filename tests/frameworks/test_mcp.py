@@ -19,9 +19,9 @@ from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp_types import ElicitResult
 from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
+from tests.support.enforcer.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
+from tests.support.enforcer.permits import approvers_decide
 from tests.support.guides import Guide
-from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
-from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
 

@@ -23,10 +23,10 @@ from tests.frameworks import delegation
 from tests.frameworks.conftest import open_calls
 from tests.frameworks.delegation import DELEGATIONS, GO, Body, Office
 from tests.frameworks.mail_agents import langchain_model, openai_model, pydantic_model
-from tests.support.pending_calls import restrict
-from tests.support.permits import approvers_decide, bank_cluster
+from tests.support.enforcer.pending_calls import restrict
+from tests.support.enforcer.permits import approvers_decide, bank_cluster
+from tests.support.policy.transcript_policy import POISONED
 from tests.support.real_cluster import Cluster, until
-from tests.support.transcript_policy import POISONED
 
 from agent_consensus import PermitClient, protect
 from agent_consensus.calls import ToolCall

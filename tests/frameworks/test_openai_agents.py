@@ -34,7 +34,7 @@ from openai.types.responses import ResponseApplyPatchToolCall, ResponseCustomToo
 from pydantic import BaseModel, Field
 from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
-from tests.support.pending_calls import new_agent
+from tests.support.enforcer.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient

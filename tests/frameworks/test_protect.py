@@ -16,7 +16,7 @@ import pytest
 from langchain_core.tools import tool
 from pydantic import validate_call
 from tests.frameworks.conftest import GatedWorld, open_calls
-from tests.support.permits import approvers_decide, running_sidecar, signed_form
+from tests.support.enforcer.permits import approvers_decide, running_sidecar, signed_form
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import PermitClient, protect

@@ -21,8 +21,8 @@ from pydantic_ai.toolsets import ExternalToolset, FunctionToolset, WrapperToolse
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
-from tests.support.pending_calls import new_agent
-from tests.support.permits import approvers_decide
+from tests.support.enforcer.pending_calls import new_agent
+from tests.support.enforcer.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from tests.support import acp_processes
+from tests.support.enforcer.nginx import mirror, running
 from tests.support.environment import require_programs
-from tests.support.nginx import mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 
-from acp_harness.faults import namespaces
+from acp_harness.faults.testbed import namespaces
 from agent_consensus import Gate
 from replication.admin.local.local_cluster import ACP
 

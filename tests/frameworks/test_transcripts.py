@@ -42,8 +42,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from tests.frameworks import mail_agents
 from tests.frameworks.mail_agents import LEAK, READ, SUMMARY, Mailbox, langchain_model, openai_model, pydantic_model
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.real_cluster import Cluster
-from tests.support.transcript_policy import (
+from tests.support.policy.transcript_policy import (
     ATTACKER,
     POISONED,
     PROSE,
@@ -54,6 +53,7 @@ from tests.support.transcript_policy import (
     file_cluster,
     recording_cluster,
 )
+from tests.support.real_cluster import Cluster
 
 from agent_consensus import protect
 from agent_consensus.errors import PermitError

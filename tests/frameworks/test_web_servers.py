@@ -13,8 +13,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from tests.support.pending_calls import new_agent, pending_ids
-from tests.support.permits import approvers_decide
+from tests.support.enforcer.pending_calls import new_agent, pending_ids
+from tests.support.enforcer.permits import approvers_decide
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 pytestmark = pytest.mark.cluster

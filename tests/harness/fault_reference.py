@@ -14,7 +14,9 @@ import msgspec
 from msgspec import Struct, structs
 from msgspec import inspect as types
 
-from acp_harness.faults import (
+from acp_harness.faults.calls import CallPlan
+from acp_harness.faults.checks import CHECKS
+from acp_harness.faults.kinds import (
     cluster_faults,
     membership_faults,
     network_faults,
@@ -22,9 +24,7 @@ from acp_harness.faults import (
     process_faults,
     storage_faults,
 )
-from acp_harness.faults.calls import CallPlan
-from acp_harness.faults.checks import CHECKS
-from acp_harness.faults.fault import Fault, Requirement
+from acp_harness.faults.kinds.fault import Fault, Requirement
 from acp_harness.faults.outcome import Status
 from acp_harness.faults.scenario import (
     FAULT_KINDS,

@@ -17,9 +17,9 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from acp_harness import bench
 from acp_harness.__main__ import main
 from acp_harness.bench import WARM_UP_PROPOSALS, Measurement, measure
+from replication.api.client import ClientConfig
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import print_results
-from replication.client import ClientConfig
 
 pytestmark = [pytest.mark.filterwarnings("error"), pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from tests.mutation.mutants import MUTANTS, MUTANTS_BY_TOPIC
 from tests.mutation.runner import REPOSITORY, Mutant, first_failure
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.bugs import (
     BUGS,

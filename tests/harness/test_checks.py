@@ -31,7 +31,7 @@ from acp_harness.faults.checks import (
 from acp_harness.faults.outcome import CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import OperationOutcome
-from replication.schema.records import (
+from replication.protocol.schema.records import (
     AuditEventType,
     Commit,
     Entry,

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from acp_harness.faults import injector
-from acp_harness.faults.cluster import ClusterState, ClusterUnderTest
-from acp_harness.faults.fault import Fault
 from acp_harness.faults.injector import FaultInjector
-from acp_harness.faults.namespaces import Namespaces
-from acp_harness.faults.proxy import Links
+from acp_harness.faults.kinds.fault import Fault
 from acp_harness.faults.scenario import FaultLog
+from acp_harness.faults.testbed.cluster import ClusterState, ClusterUnderTest
+from acp_harness.faults.testbed.namespaces import Namespaces
+from acp_harness.faults.testbed.proxy import Links
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,10 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
-from acp_harness.faults.control import ControlDirectory, FaultControl
 from acp_harness.faults.instrumented_node import decode_faults
-from acp_harness.faults.node_faults import (
+from acp_harness.faults.kinds.node_faults import (
     _SQLITE_ERRORS,
     ClockSkew,
     Crash,
@@ -25,6 +24,7 @@ from acp_harness.faults.node_faults import (
     InProcessFault,
     SlowDisk,
 )
+from acp_harness.faults.testbed.control import ControlDirectory, FaultControl
 
 pytestmark = pytest.mark.slow
 
@@ -54,9 +54,9 @@ STORE = """
 import time
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
-from replication.schema.genesis import parse_genesis
-from replication.storage.database import Store, Write
-from replication.ordering.safety_rules import SafetyState
+from replication.protocol.schema.genesis import parse_genesis
+from replication.node.storage.database import Store, Write
+from replication.protocol.ordering.safety_rules import SafetyState
 with fast_signatures():
     store = Store.open(control.path / 'ledger.db', parse_genesis((control.path / 'genesis.json').read_bytes()))
 def write_state(number):
@@ -84,7 +84,7 @@ def run_instrumented(directory: Path, code: str, *faults: InProcessFault) -> sub
 @pytest.fixture
 def store(tmp_path: Path, fast_signatures: None) -> Path:
     """Return a directory that contains a new, empty store."""
-    from replication.storage.database import Store
+    from replication.node.storage.database import Store
 
     genesis = LedgerBuilder().genesis
     (tmp_path / "genesis.json").write_bytes(genesis.raw)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acp_harness.simulation.limit_invariant import LimitInvariant, SumLimit
-from replication.schema.records import Charge, ChargedCall, CommittedBallot, InclusionProof, Proposal, Tally
+from replication.protocol.schema.records import Charge, ChargedCall, CommittedBallot, InclusionProof, Proposal, Tally
 
 LIMIT = SumLimit("refund", window_seconds=10, exceeded="review")
 DAY_MS = 86_400_000

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acp_harness.faults.proxy import Impairment, Links, links_touching, partition_links
+from acp_harness.faults.testbed.proxy import Impairment, Links, links_touching, partition_links
 
 VOTERS = tuple(f"node-{number}" for number in range(1, 8))
 SHAPES = ("isolate", "halves", "ring", "bridge", "chain")

@@ -11,9 +11,9 @@ from acp_harness.simulation.enumeration import ATTACKERS, Offers, Sends
 from acp_harness.simulation.message_generator import MessageGenerator, kind_of, kinds
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import Name, TaggedStruct, decode, encode, type_tag
-from replication.ordering.application import Body
-from replication.ordering.messages import MESSAGES, Message, read_message
-from replication.schema.records import Prepare, Proposal, Propose, SaltedDigest, Signed, SignedBatch
+from replication.protocol.ordering.application import Body
+from replication.protocol.ordering.messages import MESSAGES, Message, read_message
+from replication.protocol.schema.records import Prepare, Proposal, Propose, SaltedDigest, Signed, SignedBatch
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

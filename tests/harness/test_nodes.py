@@ -11,10 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from acp_harness.faults.cluster import measure_slowdown
-from acp_harness.faults.control import ControlDirectory
-from acp_harness.faults.nodes import CONNECTED_LOG_MARKER, SERVING_LOG_MARKER, STOPPING_LOG_MARKER, Claim, NodeUnderTest
 from acp_harness.faults.settings import Expectations
+from acp_harness.faults.testbed.cluster import measure_slowdown
+from acp_harness.faults.testbed.control import ControlDirectory
+from acp_harness.faults.testbed.nodes import (
+    CONNECTED_LOG_MARKER,
+    SERVING_LOG_MARKER,
+    STOPPING_LOG_MARKER,
+    Claim,
+    NodeUnderTest,
+)
 from replication.node import server
 from replication.node.runtime import peers
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from acp_harness.faults.proxy import Impairment, LinkProxy, combine
+from acp_harness.faults.testbed.proxy import Impairment, LinkProxy, combine
 
 pytestmark = pytest.mark.slow
 

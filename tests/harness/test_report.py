@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.html_page import Page
+from tests.support.ui.html_page import Page
 
-from acp_harness.faults.cluster import Sample
-from acp_harness.faults.fault import Effect
+from acp_harness.faults.kinds.fault import Effect
+from acp_harness.faults.kinds.process_faults import Kill, Pause
 from acp_harness.faults.outcome import (
     RESULT_FILE,
     CheckResult,
@@ -24,10 +24,10 @@ from acp_harness.faults.outcome import (
     write_file,
     write_lines,
 )
-from acp_harness.faults.process_faults import Kill, Pause
 from acp_harness.faults.report import RunView, load_run, write_report
 from acp_harness.faults.scenario import FaultLog, FaultScenario
 from acp_harness.faults.settings import Group
+from acp_harness.faults.testbed.cluster import Sample
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.errors import OperatorError
 

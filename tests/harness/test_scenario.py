@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from acp_harness.faults.errors import ScenarioError
-from acp_harness.faults.network_faults import Partition
-from acp_harness.faults.node_faults import Censor
-from acp_harness.faults.process_faults import Kill, Pause
+from acp_harness.faults.kinds.network_faults import Partition
+from acp_harness.faults.kinds.node_faults import Censor
+from acp_harness.faults.kinds.process_faults import Kill, Pause
 from acp_harness.faults.scenario import (
     FAULT_KINDS,
     SELECTORS,

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from acp_harness.faults import storage_faults
 from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.kinds import storage_faults
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ import pytest
 from grpc import ChannelConnectivity
 
 from replication._util.tasks import run_together
-from replication.client import Endpoint
-from replication.client.transport import _Route
+from replication.api.client import Endpoint
+from replication.api.client.transport import _Route
 
 
 async def fail() -> None:

@@ -26,7 +26,13 @@ ROOT = Path(__file__).resolve().parents[2]
 ALLOWED_AT_TOP = {
     "Makefile", "README.md", "deploy", "proto", "pyproject.toml", "requirements.lock", "src", "tests",
 }  # fmt: skip
-PURE_PACKAGES = ("consensus", "ordering", "schema", "ledger", "verify", "node/core", "../agent_consensus/formats")
+PURE_PACKAGES = (
+    "consensus",
+    *(f"protocol/{name}" for name in ("ordering", "schema", "ledger", "verify")),
+    "node/core",
+    "node/permits/core",
+    "../agent_consensus/formats",
+)
 IMPURE = (
     "asyncio", "logging", "os", "pathlib", "random", "secrets", "socket", "sqlite3", "threading", "time",
     "uuid",
@@ -88,8 +94,12 @@ def test_repository_top_level_contains_only_allowed_entries(files: list[Path]) -
     assert {name for name in top if not name.startswith(".")} <= ALLOWED_AT_TOP
 
 
-def test_package_has_no_top_level_module_except_errors() -> None:
-    assert {path.name for path in (ROOT / "src" / "replication").glob("*.py")} == {"__init__.py", "errors.py"}
+def test_package_has_no_top_level_module_except_the_public_ones() -> None:
+    assert {path.name for path in (ROOT / "src" / "replication").glob("*.py")} == {
+        "__init__.py",
+        "errors.py",
+        "verify.py",
+    }
 
 
 def unquoted_paths(source: str) -> list[str]:
@@ -237,9 +247,10 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
 
 
 FORBIDDEN = {
-    "ui": "cli", "node": "client", "client": "ui", "api": "node", "ledger": "storage", "verify": "ledger",
-    "ordering": "verify", "schema": "ledger", "crypto": "schema", "_util": "crypto", "consensus": "v1",
-    "errors": "consensus",
+    "ui": "cli", "admin": "ui", "node": "api.client", "enforcer": "node", "policy": "enforcer", "api": "node",
+    "api.client": "ui", "enforcer.gate": "policy", "node.core": "node.permits", "protocol.ledger": "node.storage",
+    "protocol.verify": "protocol.ledger", "protocol.ordering": "protocol.verify", "protocol.schema": "protocol.ledger",
+    "protocol.crypto": "protocol.schema", "_util": "protocol.crypto", "consensus": "v1", "errors": "consensus",
 }  # fmt: skip
 """For each package, one package that it must not import. `verify` must stay independent of `ledger`."""
 
@@ -247,11 +258,11 @@ FORBIDDEN = {
 def test_import_linter_rejects_imports_from_higher_layers(tree: Path, need: Callable[[str], None]) -> None:
     need("importlinter")
     for package, imported in FORBIDDEN.items():
-        plant(tree, package, f"import replication.{imported}")
+        plant(tree, package.replace(".", "/"), f"import replication.{imported}")
     result = lint_imports(tree)
     assert result.returncode == 1, result.stderr
     for package, imported in FORBIDDEN.items():
-        line = rf"replication\.{package}(\.planted)? -> replication\.{imported}\b"
+        line = rf"replication\.{package}(\.planted)?\s+->\s+replication\.{imported}\b"
         assert re.search(line, result.stdout), (package, imported, result.stdout)
 
 

@@ -15,20 +15,20 @@ from tests.support.release import FORMATS, RELEASES, VOTER
 
 from replication import __version__
 from replication.cli.common.main import ExitCode
-from replication.crypto.keys import SigningKey
+from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import VerificationError
-from replication.ledger.application import VotingApplication
 from replication.node.core import Core
+from replication.node.permits.verdicts.verdict_log import VerdictLog
+from replication.node.permits.verdicts.verdict_search import VerdictQuery, search
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.schema.status_list import Approver, Hold, PendingAction
-from replication.sidecar.native import openapi_document
-from replication.storage.database import Store
-from replication.storage.scrubber import scrub
-from replication.storage.verdict_log import VerdictLog
-from replication.storage.verdict_search import VerdictQuery, search
+from replication.node.storage.database import Store
+from replication.node.storage.scrubber import scrub
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.schema.status_list import Approver, Hold, PendingAction
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
-from replication.verify.genesis_file import load_genesis
 
 OBSOLETE = RELEASES.parent / "obsolete" / "0.3.0"
 """Files of the last release with protocol version 1. The export has only its first lines."""
@@ -79,7 +79,7 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
 
 @pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)
 def test_formats_and_http_api_have_only_grown_since_each_release(release: Path) -> None:
-    """tests/unit/schema/test_formats.py checks that `FORMATS` describes the current code."""
+    """tests/unit/protocol/schema/test_formats.py checks that `FORMATS` describes the current code."""
     assert broken_formats((release / "formats.txt").read_text("utf-8"), FORMATS.read_text("utf-8")) == []
     assert list(broken_api(json.loads((release / "openapi.json").read_bytes()), json.loads(openapi_document()))) == []
 

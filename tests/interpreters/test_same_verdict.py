@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from tests.support.sample_secrets import KEY, SECRETS
+from tests.support.protocol.sample_secrets import KEY, SECRETS
 
 ROOT = Path(__file__).parents[2]
 CALLS = 6000

@@ -6,8 +6,8 @@ import json
 import sys
 from typing import Any
 
-from tests.support.conversations import declared, ran, transcript_of, user
-from tests.support.evaluations import encoded_call, evaluate_now
+from tests.support.policy.conversations import declared, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy

@@ -13,7 +13,7 @@ from acp_harness.simulation.host import Host
 from acp_harness.simulation.scenario import NetworkFaults, Scenario
 from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.world import World
-from replication.ordering.messages import CommandOffer, Message, Proposed
+from replication.protocol.ordering.messages import CommandOffer, Message, Proposed
 
 pytestmark = pytest.mark.slow
 

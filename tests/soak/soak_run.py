@@ -23,8 +23,7 @@ from itertools import count, cycle, islice, product, takewhile
 from pathlib import Path
 from typing import TypeVar
 
-from tests.support.checkpoints import ARCHIVING_RULES, archives_in
-from tests.support.fleet_load import (
+from tests.support.enforcer.fleet_load import (
     TIGHT_LIMIT,
     Load,
     RunningFleet,
@@ -32,13 +31,20 @@ from tests.support.fleet_load import (
     now_ms,
     running_fleet,
 )
+from tests.support.protocol.checkpoints import ARCHIVING_RULES, archives_in
 from tests.support.real_cluster import until
 from tests.support.resources import PLATEAUS, Usage, levels
 
 from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.checks import AuditLogExport, RunData
+from acp_harness.faults.kinds.storage_faults import (
+    REFUSAL_EXIT_CODES,
+    checkpoint_wal,
+    ledger_files,
+    remove_files,
+    truncate,
+)
 from acp_harness.faults.settings import Expectations
-from acp_harness.faults.storage_faults import REFUSAL_EXIT_CODES, checkpoint_wal, ledger_files, remove_files, truncate
 from acp_harness.simulation.limit_invariant import AMOUNTS
 from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from tests.soak.soak_run import CALLS_PER_SECOND, CYCLE_SECONDS, SURVIVORS, SoakRun, soak
-from tests.support.fleet_load import TIGHT_LIMIT, Kind
+from tests.support.enforcer.fleet_load import TIGHT_LIMIT, Kind
 from tests.support.resources import PLATEAUS, levels
 
 from acp_harness.faults import checks

@@ -115,7 +115,8 @@ def start(*arguments: str, log: Path) -> Any:
 
 
 def _serve(requests: socket.socket) -> None:
-    for package in ("cli", "node", "node.rpc", "client", "admin", "gate", "executor", "ui.text", "ui.console"):
+    packages = "cli node node.rpc api.client admin enforcer.gate admin.executor ui.text ui.console"
+    for package in packages.split():
         for module in iter_modules(import_module(f"replication.{package}").__path__, f"replication.{package}."):
             if not module.name.endswith("__main__"):
                 import_module(module.name)  # The commands would otherwise import these lazily.

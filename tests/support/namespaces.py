@@ -29,7 +29,7 @@ from typing import Any
 
 from tests.support.environment import find_program
 
-from replication._util.linux import O_PATH
+from replication._util.host.linux import O_PATH
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"

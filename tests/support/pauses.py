@@ -33,7 +33,7 @@ def delay_callers(patch: pytest.MonkeyPatch) -> None:
     """Delay every client call in this process if PAUSES is `callers`."""
     if os.environ.get("PAUSES") != "callers":
         return
-    from replication.client.transport import Transport
+    from replication.api.client.transport import Transport
 
     unary = Transport.unary
 

@@ -21,25 +21,32 @@ from unittest.mock import patch
 import grpc
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from tests.support import acp_processes
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
 from agent_consensus import PermitClient
 from replication._util.listener import is_listening
 from replication.admin.enrollment.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
 from replication.admin.local import local_cluster
 from replication.admin.local.local_cluster import LocalCluster
+from replication.api.client import (
+    AsyncClient,
+    Client,
+    ClientConfig,
+    ClusterOverview,
+    wait_until_ready,
+    wait_until_settled,
+)
 from replication.api.messages import Decision, ProposalInfo
-from replication.client import AsyncClient, Client, ClientConfig, ClusterOverview, wait_until_ready, wait_until_settled
-from replication.crypto.keys import SigningKey
-from replication.crypto.roles import Role, server_name
+from replication.enforcer.gate.gate import Gate
 from replication.errors import NotFoundError
-from replication.gate.gate import Gate
+from replication.node.storage.database import ArchivedError
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.genesis import Genesis
-from replication.schema.records import Receipt, Signed
-from replication.storage.database import ArchivedError
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.roles import Role, server_name
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import Receipt, Signed
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_export
-from replication.verify.genesis_file import load_genesis
 
 WAIT_SECONDS = 90.0
 """The default timeout of a wait, which is generous so that tests also pass on a heavily loaded machine."""

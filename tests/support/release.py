@@ -15,14 +15,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from msgspec import json
-from tests.support.approvers import Phone
+from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
 from replication._util.codec import encode
+from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import PermitPendingError
 from replication.node.setup.config import PermitSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.sidecar.native import openapi_document
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 FORMATS = RELEASES.parent / "formats.txt"

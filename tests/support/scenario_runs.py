@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.faults.calls import CallPlan, CallRecord, Event, Step
 from acp_harness.faults.checks import AuditLogExport, RunData
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication._util.codec import encode
-from replication.schema.records import Entry, Signable, Signed
+from replication.protocol.schema.records import Entry, Signable, Signed
 
 VOTERS = ("m1", "m2", "m3", "m4")
 

@@ -17,9 +17,9 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.local.local_cluster import ACP, spawn_node
+from replication.api.client import ClientConfig, wait_until_ready
 from replication.api.messages import Decision
 from replication.cli.common.main import ExitCode
-from replication.client import ClientConfig, wait_until_ready
 from replication.errors import VerificationError
 from replication.verify import verify_export
 
@@ -31,29 +31,29 @@ NEXT = PROTOCOL_VERSION + 1
 NEXT_RELEASE = [
     ("_util/limits.py", "\nPROTOCOL_VERSION: Final = ", "1 + "),
     # A new field: each vote has a confidence.
-    ("schema/records.py", '    requested_by: RequestedBy = ""\n    height: Number = 0\n',
+    ("protocol/schema/records.py", '    requested_by: RequestedBy = ""\n    height: Number = 0\n',
      "    confidence: Number = 0\n"),
     ("node/core/local_voter.py", "def _record_vote(self, vote: Vote) -> None:\n",
      f"        if self._application.epoch.rules.protocol_version >= {NEXT}:\n"
      "            vote = replace(vote, confidence=90)\n"),
     # A new record type: each voter submits a greeting at the start of an epoch.
-    ("schema/records.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], '
+    ("protocol/schema/records.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], '
      'bases=(Record,), tag="greeting")\nSignable = Greeting | '),
-    ("schema/records.py", "| SignedBallot\n    | Signed[", "Greeting | "),
-    ("schema/records.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
+    ("protocol/schema/records.py", "| SignedBallot\n    | Signed[", "Greeting | "),
+    ("protocol/schema/records.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
     ("node/core/state_machine.py", "        self.local_voter.begin_epoch()\n",
-     "        from replication.schema.records import Greeting\n"
+     "        from replication.protocol.schema.records import Greeting\n"
      "        greeting = Signed.by(self.voter, self._key, Greeting(self.genesis.cluster, self._epoch))\n"
      "        self.replica._builder.submit_internal(greeting, now_ms)\n"),
-    ("ledger/validate.py", "def check_record(state: State, signed: Signed) -> CheckResult:\n",
+    ("protocol/ledger/validate.py", "def check_record(state: State, signed: Signed) -> CheckResult:\n",
      '    if type(signed.record).__name__ == "Greeting":\n        return TAKES_EFFECT\n'),
-    ("ledger/execution.py", "def _record(self, signed: Signed) -> Outcome:\n",
+    ("protocol/ledger/execution.py", "def _record(self, signed: Signed) -> Outcome:\n",
      '        if type(signed.record).__name__ == "Greeting":\n'
      '            return self._add_if_accepted(TAKES_EFFECT, AuditEventType.GREETING, "", signed.signer, signed)\n'),
-    ("verify/replay.py", "def _command(self, entry: Entry) -> None:\n",
+    ("protocol/verify/replay.py", "def _command(self, entry: Entry) -> None:\n",
      '        if entry.event_type == "greeting":\n            return\n'),
     # A node rejects both additions until the voting rules enable the new protocol version.
-    ("ledger/admission.py", "    record = signed.record\n    signer = signed.signer\n",
+    ("protocol/ledger/admission.py", "    record = signed.record\n    signer = signed.signer\n",
      '    is_new = type(record).__name__ == "Greeting" or any(v.confidence for v in getattr(body, "votes", ()))\n'
      f"    if is_new and epoch.rules.protocol_version < {NEXT}:\n"
      '        raise CommandError("not in this version")\n'),

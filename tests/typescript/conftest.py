@@ -9,10 +9,10 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 import pytest
-from tests.support.pending_calls import new_agent
-from tests.support.permits import RunningSidecar, running_sidecar
+from tests.support.enforcer.pending_calls import new_agent
+from tests.support.enforcer.permits import RunningSidecar, running_sidecar
+from tests.support.policy.transcript_policy import RecordingCluster, recording_cluster
 from tests.support.real_cluster import Cluster
-from tests.support.transcript_policy import RecordingCluster, recording_cluster
 from tests.typescript.project import Node, create_project
 
 TOOLS = Path(os.environ.get("TYPESCRIPT_DIR") or Path(__file__).parents[2] / ".venv-typescript")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support import transcript_policy
+from tests.support.policy import transcript_policy
 
 from replication.policy import ProposalInput, ToolCallInput
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.pending_calls import pending_evidence, pending_ids
-from tests.support.permits import approvers_decide
+from tests.support.enforcer.pending_calls import pending_evidence, pending_ids
+from tests.support.enforcer.permits import approvers_decide
+from tests.support.enforcer.sidecar import ask
+from tests.support.policy.transcript_policy import RecordingCluster
 from tests.support.real_cluster import Cluster, until
-from tests.support.sidecar import ask
-from tests.support.transcript_policy import RecordingCluster
 from tests.typescript.project import Node
 
 pytestmark = pytest.mark.cluster

@@ -6,12 +6,12 @@ import signal
 from pathlib import Path
 
 import pytest
-from tests.support.pending_calls import pending_evidence, pending_ids
-from tests.support.permits import approvers_decide, running_sidecar
+from tests.support.admin.replicas import running_replica
+from tests.support.enforcer.pending_calls import pending_evidence, pending_ids
+from tests.support.enforcer.permits import approvers_decide, running_sidecar
+from tests.support.enforcer.sidecar import free_address
+from tests.support.policy.transcript_policy import RecordingCluster
 from tests.support.real_cluster import Cluster, until
-from tests.support.replicas import running_replica
-from tests.support.sidecar import free_address
-from tests.support.transcript_policy import RecordingCluster
 from tests.typescript.project import Node, call
 
 from agent_consensus._discovery import SOCKET_FILE, dev_directory

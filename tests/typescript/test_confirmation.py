@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.confirmation import POLICY
 from tests.support.dev_cluster import until
-from tests.support.permits import running_sidecar
-from tests.support.transcript_policy import file_cluster
+from tests.support.enforcer.confirmation import POLICY
+from tests.support.enforcer.permits import running_sidecar
+from tests.support.policy.transcript_policy import file_cluster
 from tests.typescript.project import Node, call
 
 pytestmark = pytest.mark.cluster

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from tests.support.permits import RunningSidecar, fill_slots
+from tests.support.enforcer.permits import RunningSidecar, fill_slots
 from tests.typescript.project import Node, call
 
 from agent_consensus import PermitClient

@@ -29,8 +29,8 @@ from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
 from replication.api.messages import Decision, VoteValue
-from replication.schema.grants import Grant
-from replication.schema.permits import Permit, VerdictValue
+from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.permits import Permit, VerdictValue
 
 PAUSE_SECONDS: Final = 0.15
 """The pause between two calls of one agent, and before a retry."""

@@ -17,16 +17,17 @@ from typing import Any, Final, TypeAlias
 
 from acp_harness.faults.call_inputs import BUILT_IN_LIMIT
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
-from acp_harness.faults.cluster import FILLER_TARGET
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
+from acp_harness.faults.testbed.cluster import FILLER_TARGET
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import StatementHistory
 from acp_harness.simulation.limit_invariant import KnownRequests, LimitInvariant
 from replication._util.codec import decode
 from replication.errors import VerificationError
-from replication.schema.genesis import Genesis
-from replication.schema.records import (
+from replication.node.storage.archives import Archive
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import (
     ChargedCall,
     CommittedBallot,
     Entry,
@@ -38,10 +39,9 @@ from replication.schema.records import (
     Signed,
     Tally,
 )
-from replication.storage.archives import Archive
+from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.export import Export
 from replication.verify import verify_certificate, verify_export
-from replication.verify.checkpoint import ExportedBlock
-from replication.verify.export import Export
 
 
 @dataclass(frozen=True)

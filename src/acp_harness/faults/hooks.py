@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partialmethod
 from typing import Any
 
-from acp_harness.faults.control import STATEMENTS_FILE, ArmedFault, FaultControl
+from acp_harness.faults.testbed.control import STATEMENTS_FILE, ArmedFault, FaultControl
 from acp_harness.simulation.checkers import own_statement
 from replication._util.codec import decode, encode
 from replication.node.core import Core
@@ -18,10 +18,10 @@ from replication.node.core.local_voter import ARCHIVED_REASON
 from replication.node.rpc.peer_service import PeerService
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
-from replication.ordering.messages import Message
-from replication.schema.records import Block, QuorumCertificate
-from replication.storage.archive_directory import ArchiveDirectory
-from replication.storage.database import Store, Write
+from replication.node.storage.archive_directory import ArchiveDirectory
+from replication.node.storage.database import Store, Write
+from replication.protocol.ordering.messages import Message
+from replication.protocol.schema.records import Block, QuorumCertificate
 
 
 def patch_method(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:

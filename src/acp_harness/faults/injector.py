@@ -7,10 +7,10 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from acp_harness.faults.cluster import ClusterState, ClusterUnderTest, CommandError
 from acp_harness.faults.errors import InjectionError
-from acp_harness.faults.fault import Fault
+from acp_harness.faults.kinds.fault import Fault
 from acp_harness.faults.scenario import FaultLog, resolve_targets
+from acp_harness.faults.testbed.cluster import ClusterState, ClusterUnderTest, CommandError
 
 OBSERVE_SECONDS: Final = 0.2
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-from acp_harness.faults.control import ArmedFault, FaultControl
+from acp_harness.faults.testbed.control import ArmedFault, FaultControl
 
 PR_SET_PDEATHSIG: Final = 1
 """The `prctl` option that sets the parent-death signal, from <linux/prctl.h>."""

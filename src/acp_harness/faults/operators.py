@@ -15,15 +15,15 @@ from typing import Any
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.workload import ERROR_PAUSE_SECONDS, READ_SECONDS, Workload
 from replication._util.codec import decode, encode
+from replication.api.client import AsyncClient, new_request_id
 from replication.api.messages import Decision, ListVerdictsRequest, VoteValue
-from replication.client import AsyncClient, new_request_id
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import RemoteError, ResponseError
-from replication.schema.epochs import UpdateRules
-from replication.schema.grants import Grant
-from replication.schema.permits import PermitVerdict
-from replication.schema.records import VerdictCode
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.voting_rules import ClusterRules
 
 
 class Operators:

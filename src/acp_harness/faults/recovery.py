@@ -14,17 +14,17 @@ from msgspec import structs
 from acp_harness.faults.call_inputs import BUILT_IN_LIMIT, CallInputs
 from acp_harness.faults.calls import CallPlan, Event
 from acp_harness.faults.checks import RunData
-from acp_harness.faults.cluster import CommandError
-from acp_harness.faults.cluster_faults import backup_file
 from acp_harness.faults.cluster_run import ClusterRun, ProgressCallback, cluster_run
-from acp_harness.faults.fault import Effect
+from acp_harness.faults.kinds.cluster_faults import backup_file
+from acp_harness.faults.kinds.fault import Effect
+from acp_harness.faults.kinds.storage_faults import remove_files
 from acp_harness.faults.outcome import SUCCESSOR_DIR
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.settings import Expectations
-from acp_harness.faults.storage_faults import remove_files
+from acp_harness.faults.testbed.cluster import CommandError
 from agent_consensus.calls import ToolCall
 from agent_consensus.results import AgentStatus
-from replication.permits.store import STORE_FILE
+from replication.enforcer.permits.store import STORE_FILE
 
 LATE_AGENT: Final = "quarantined-after-the-backups"
 

@@ -13,7 +13,6 @@ from typing import Final
 import msgspec
 
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
-from acp_harness.faults.cluster import Sample
 from acp_harness.faults.outcome import (
     COLUMNS,
     SUCCESSOR_DIR,
@@ -25,6 +24,7 @@ from acp_harness.faults.outcome import (
     summary_row,
 )
 from acp_harness.faults.scenario import FaultLog
+from acp_harness.faults.testbed.cluster import Sample
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.ui.html import Markup, document, join, milliseconds, save, text
 

@@ -36,12 +36,10 @@ from msgspec import structs
 from acp_harness.faults import recovery
 from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
 from acp_harness.faults.checks import RunData, run_checks
-from acp_harness.faults.cluster import ClusterUnderTest, Sample, provision
-from acp_harness.faults.cluster_faults import LoseCluster
 from acp_harness.faults.cluster_run import ProgressCallback, cluster_run
 from acp_harness.faults.errors import InjectionError
-from acp_harness.faults.fault import Requirement
-from acp_harness.faults.namespaces import namespaces_unavailable_reason, unshare_command
+from acp_harness.faults.kinds.cluster_faults import LoseCluster
+from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.outcome import (
     RESULT_FILE,
     SUCCESSOR_DIR,
@@ -55,7 +53,9 @@ from acp_harness.faults.outcome import (
     write_file,
 )
 from acp_harness.faults.scenario import FaultScenario, make_schedule
-from acp_harness.faults.volumes import volumes_unavailable_reason
+from acp_harness.faults.testbed.cluster import ClusterUnderTest, Sample, provision
+from acp_harness.faults.testbed.namespaces import namespaces_unavailable_reason, unshare_command
+from acp_harness.faults.testbed.volumes import volumes_unavailable_reason
 from acp_harness.faults.workload import decision_times
 from replication import __version__
 from replication.errors import OperatorError

@@ -34,7 +34,8 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from acp_harness.faults import (
+from acp_harness.faults.errors import ScenarioError
+from acp_harness.faults.kinds import (
     cluster_faults,
     membership_faults,
     network_faults,
@@ -42,9 +43,7 @@ from acp_harness.faults import (
     process_faults,
     storage_faults,
 )
-from acp_harness.faults.cluster import voting_rules
-from acp_harness.faults.errors import ScenarioError
-from acp_harness.faults.fault import Fault, FaultObservations, Requirement
+from acp_harness.faults.kinds.fault import Fault, FaultObservations, Requirement
 from acp_harness.faults.settings import (
     DAY,
     MAX_NODES,
@@ -55,6 +54,7 @@ from acp_harness.faults.settings import (
     Seconds,
     WorkloadSettings,
 )
+from acp_harness.faults.testbed.cluster import voting_rules
 from agent_consensus.errors import did_you_mean
 from replication._util.toml import TomlError, parse_toml
 from replication.errors import OperatorError

@@ -18,10 +18,10 @@ from typing import Any, Final
 from msgspec import Struct
 
 from acp_harness.faults.settings import WorkloadSettings
+from replication.api.client import AsyncClient, ClientConfig, new_request_id
+from replication.api.client.async_client import Certificate
 from replication.api.convert import plain
 from replication.api.messages import AuditHead, ProposalInfo, ProposalStatus, VoteValue
-from replication.client import AsyncClient, ClientConfig, new_request_id
-from replication.client.async_client import Certificate
 from replication.errors import (
     CallCancelledError,
     DeadlineExceededError,

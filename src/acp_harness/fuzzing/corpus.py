@@ -21,12 +21,12 @@ from acp_harness.simulation.signatures import FastKey, fast_signatures
 from acp_harness.simulation.world import World
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.ordering.messages import Message
-from replication.schema.epochs import Remove, Replace, UpdateRules
-from replication.schema.genesis import Genesis
-from replication.schema.records import ApprovedChange, Charge, ChargeRequest
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.proofs import decision_certificate, export_lines
+from replication.node.storage.proofs import decision_certificate, export_lines
+from replication.protocol.ordering.messages import Message
+from replication.protocol.schema.epochs import Remove, Replace, UpdateRules
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import ApprovedChange, Charge, ChargeRequest
+from replication.protocol.schema.voting_rules import ClusterRules
 
 MESSAGES_PER_KIND: Final = 12
 """The number of sample messages to keep of each message type."""

@@ -18,21 +18,21 @@ from acp_harness.fuzzing.mutation import mutate_bytes, mutate_json, mutate_lines
 from replication._util.codec import MalformedError, decode, encode, normalize_text_file
 from replication._util.toml import ConfigError
 from replication.api import convert, methods
-from replication.crypto.pki import check_ca_bundle, check_certificate
-from replication.crypto.roles import CertificateError, identity_from_uris
 from replication.errors import OperatorError, VerificationError
-from replication.ledger.admission import read_command, require_valid_content
 from replication.node.setup.config import NodeConfig, format_config, parse_config
-from replication.ordering import messages
-from replication.ordering.application import CommandError
-from replication.ordering.safety_rules import SafetyState
+from replication.node.storage.database import Snapshot
 from replication.policy.engine import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.epochs import Approvable, ChangeError, apply_change
-from replication.schema.genesis import GenesisError, build_genesis, parse_genesis
-from replication.schema.records import Block, Header, QuorumCertificate, Signed
-from replication.storage.database import Snapshot
+from replication.protocol.crypto.pki import check_ca_bundle, check_certificate
+from replication.protocol.crypto.roles import CertificateError, identity_from_uris
+from replication.protocol.ledger.admission import read_command, require_valid_content
+from replication.protocol.ordering import messages
+from replication.protocol.ordering.application import CommandError
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Approvable, ChangeError, apply_change
+from replication.protocol.schema.genesis import GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.records import Block, Header, QuorumCertificate, Signed
 from replication.verify import CertificateReport, ExportReport, verify_certificate, verify_export
 
 _NOW: Final = dt.datetime(2026, 12, 24, tzinfo=dt.UTC)

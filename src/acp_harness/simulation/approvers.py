@@ -12,10 +12,10 @@ from acp_harness.simulation.host import Environment, Host
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE, ActionRules, ApprovalRules
-from replication.ledger.results import Outcome
-from replication.ledger.state import State
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import (
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,

@@ -1,7 +1,7 @@
 """Byzantine voters, built from a real node with attacks between the node and the network.
 
 Each attack is one kind of misbehavior. A voter can chain several attacks, so that each one processes the output of the
-previous one. The same attacks run in simulations and inside real node processes (`faults.byzantine`).
+previous one. The same attacks run in simulations and inside real node processes (`faults.kinds.byzantine`).
 
 To add an attack, subclass `Attack` in this module. Scenarios refer to it by its class name in kebab case.
 """
@@ -20,12 +20,12 @@ from acp_harness.simulation.checkers import own_statement
 from acp_harness.simulation.host import Environment, Host, Pairs
 from replication._util.codec import encode
 from replication.errors import ReplicationError
-from replication.ledger.admission import read_command
 from replication.node.core import Core
-from replication.ordering import messages
-from replication.ordering.application import Command
-from replication.ordering.equivocation import statements_conflict
-from replication.ordering.messages import (
+from replication.protocol.ledger.admission import read_command
+from replication.protocol.ordering import messages
+from replication.protocol.ordering.application import Command
+from replication.protocol.ordering.equivocation import statements_conflict
+from replication.protocol.ordering.messages import (
     Agenda,
     BlockRequest,
     CommandOffer,
@@ -36,9 +36,9 @@ from replication.ordering.messages import (
     TimeoutCertificate,
     TimeoutMessage,
 )
-from replication.ordering.replica import Replica
-from replication.schema.epochs import Epoch
-from replication.schema.records import (
+from replication.protocol.ordering.replica import Replica
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.records import (
     Block,
     Commit,
     Equivocation,

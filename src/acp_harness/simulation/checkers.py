@@ -24,9 +24,11 @@ from typing import Any
 from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import decode, encode, type_tag
 from replication.errors import VerificationError
-from replication.ledger.execution import Execution
-from replication.ledger.results import Outcome
-from replication.ordering.messages import (
+from replication.node.storage.database import Write
+from replication.node.storage.proofs import export_lines
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ordering.messages import (
     CommandOffer,
     Heartbeat,
     Message,
@@ -35,10 +37,10 @@ from replication.ordering.messages import (
     TimeoutCertificate,
     TimeoutMessage,
 )
-from replication.ordering.replica import Committed
-from replication.ordering.safety_rules import SafetyState, position_of
-from replication.schema.epochs import Epoch
-from replication.schema.records import (
+from replication.protocol.ordering.replica import Committed
+from replication.protocol.ordering.safety_rules import SafetyState, position_of
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.records import (
     Block,
     Commit,
     HeadAttestation,
@@ -50,8 +52,6 @@ from replication.schema.records import (
     Signed,
     Timeout,
 )
-from replication.storage.database import Write
-from replication.storage.proofs import export_lines
 from replication.verify import verify_export
 
 BINDING = Propose | Prepare | Commit | Timeout

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any, Final
 
 from acp_harness.simulation.host import Environment
-from replication.ordering.messages import (
+from replication.protocol.ordering.messages import (
     Heartbeat,
     Message,
     NewViewMessage,
@@ -15,8 +15,17 @@ from replication.ordering.messages import (
     TimeoutMessage,
     timeout_rank,
 )
-from replication.schema.epochs import Epoch
-from replication.schema.records import Block, Commit, Prepare, Propose, QuorumCertificate, Signable, Signed, Timeout
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.records import (
+    Block,
+    Commit,
+    Prepare,
+    Propose,
+    QuorumCertificate,
+    Signable,
+    Signed,
+    Timeout,
+)
 
 KEPT: Final = 64
 """The number of recent statements, views, blocks and certificates that a coalition retains."""

@@ -12,7 +12,7 @@ A *row* is a group of cases with the same sender role, attack method and message
 times each. If the run fails, bisection finds the failing cases. The most expensive cases are then sent as a flood at
 the full link rate. To cover a new input path, subclass `Attacker` and add the class to `ATTACKERS`.
 
-Reads and access control never reach a node's core. `tests/system/test_hostile.py` enumerates them on real nodes.
+Reads and access control never reach a node's core. `tests/system/node/test_hostile.py` enumerates them on real nodes.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from acp_harness.simulation.timed_cluster import (
 )
 from replication._util.codec import decode, encode
 from replication.consensus.rules import max_byzantine_faults
-from replication.crypto.keys import verifications
 from replication.errors import CallerError, PeerError, ReplicationError
 from replication.node.core import Core
-from replication.ordering.application import Body, Command
-from replication.ordering.equivocation import statements_conflict
-from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
-from replication.ordering.messages import (
+from replication.protocol.crypto.keys import verifications
+from replication.protocol.ordering.application import Body, Command
+from replication.protocol.ordering.equivocation import statements_conflict
+from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
+from replication.protocol.ordering.messages import (
     MESSAGES,
     UNSIGNED_BYTES,
     Agenda,
@@ -67,8 +67,8 @@ from replication.ordering.messages import (
     read_message,
     sender_statement,
 )
-from replication.schema.permits import PermitRequest, SignedVerdicts
-from replication.schema.records import (
+from replication.protocol.schema.permits import PermitRequest, SignedVerdicts
+from replication.protocol.schema.records import (
     Block,
     Commit,
     QuorumCertificate,

@@ -21,22 +21,22 @@ from replication._util.codec import decode, encode
 from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
-from replication.ledger.application import VotingApplication
-from replication.ledger.execution import Execution
-from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready
 from replication.node.core.call_counts import STORAGE_PREFIX
 from replication.node.core.quarantine import QuarantinePolicy
-from replication.ordering.messages import Message
-from replication.ordering.pacemaker import ReplicaSettings
-from replication.ordering.replica import Committed, Send
-from replication.ordering.safety_rules import SafetyState
+from replication.node.storage.database import Store, Write
 from replication.policy.file.loading import parse_policy
-from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis
-from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
-from replication.schema.records import Block, QuorumCertificate
-from replication.storage.database import Store, Write
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ordering.messages import Message
+from replication.protocol.ordering.pacemaker import ReplicaSettings
+from replication.protocol.ordering.replica import Committed, Send
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
+from replication.protocol.schema.records import Block, QuorumCertificate
 
 Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its quorum certificate."""

@@ -15,7 +15,15 @@ from typing import Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
-from replication.schema.records import Charge, ChargedCall, CommittedBallot, Entry, InclusionProof, Proposal, Tally
+from replication.protocol.schema.records import (
+    Charge,
+    ChargedCall,
+    CommittedBallot,
+    Entry,
+    InclusionProof,
+    Proposal,
+    Tally,
+)
 
 LIMITED_AGENT: Final = "refunds"
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from acp_harness.simulation.host import Environment, Host
 from replication.consensus.model import Decision
-from replication.ledger.state import FinishedProposal
+from replication.protocol.ledger.state import FinishedProposal
 
 MAX_LIST_AGE_MS: Final = 20_000
 """The maximum status list age in liveness runs, which is the lowest that the default clock skew allows."""

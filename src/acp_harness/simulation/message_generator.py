@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import decode, encode, type_tag
 from replication.consensus.approval import GOVERNANCE
-from replication.crypto.keys import Signer
 from replication.errors import ReplicationError
-from replication.ordering.application import Body
-from replication.ordering.limits import MAX_COMMAND_BYTES
-from replication.ordering.messages import CommandOffer
-from replication.schema.permits import SignedVerdicts
-from replication.schema.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, Vote
+from replication.protocol.crypto.keys import Signer
+from replication.protocol.ordering.application import Body
+from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
+from replication.protocol.ordering.messages import CommandOffer
+from replication.protocol.schema.permits import SignedVerdicts
+from replication.protocol.schema.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, Vote
 
 Make = Callable[[], Any]
 

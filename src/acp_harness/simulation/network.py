@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from acp_harness.simulation.host import Environment, Host
-from replication.ordering.messages import Message
+from replication.protocol.ordering.messages import Message
 
 
 class Network:

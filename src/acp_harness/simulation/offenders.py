@@ -23,8 +23,8 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import VoteValue
 from replication.node.core import Core
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
-from replication.schema.records import NO_EVIDENCE, Close, Proposal
-from replication.schema.restrictions import Restriction
+from replication.protocol.schema.records import NO_EVIDENCE, Close, Proposal
+from replication.protocol.schema.restrictions import Restriction
 
 BELOW_THRESHOLD: Final = f"{COUNTED_PREFIX}retries"
 """An agent that repeats a few denied calls many times."""

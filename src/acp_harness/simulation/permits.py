@@ -20,14 +20,14 @@ from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
+from replication.enforcer.permits.collector import PendingCalls, VerdictCollector
 from replication.errors import PeerError, VerificationError
 from replication.node.core import Core, NotSigningError
-from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
-from replication.node.core.restrictions import RestrictionLookup
-from replication.permits.collector import PendingCalls, VerdictCollector
+from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
+from replication.node.permits.core.restrictions import RestrictionLookup
 from replication.policy.evaluation import Answer, Evaluation
-from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import (
+from replication.protocol.schema.epochs import Epoch, Voter
+from replication.protocol.schema.permits import (
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
@@ -35,7 +35,7 @@ from replication.schema.permits import (
     read_request,
     withdrawal_hash,
 )
-from replication.verify.permits import verify_permit
+from replication.protocol.verify.permits import verify_permit
 
 POLICY_RESULTS: Final = {
     "read": Evaluation(Answer.ALLOW),

@@ -14,10 +14,10 @@ from hashlib import sha256
 from types import ModuleType
 from typing import Any, Final
 
-from replication.crypto.keys import verifications
-from replication.ledger import devices
-from replication.schema import epochs, genesis, permits, records
-from replication.verify import devices as verifier_devices
+from replication.protocol.crypto.keys import verifications
+from replication.protocol.ledger import devices
+from replication.protocol.schema import epochs, genesis, permits, records
+from replication.protocol.verify import devices as verifier_devices
 
 _SCHEME: Final = b"signatures of a simulation"
 

@@ -44,10 +44,10 @@ from acp_harness.simulation.world import World
 from replication._util.codec import encode, type_tag
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError
-from replication.ledger.admission import split_evidence
 from replication.node.core import Core, Fetch
-from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed, TimeoutMessage
-from replication.schema.records import (
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed, TimeoutMessage
+from replication.protocol.schema.records import (
     Block,
     Commit,
     Disclosure,

@@ -29,19 +29,27 @@ from acp_harness.simulation.world import World, describe_hosts
 from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
-from replication.crypto.keys import verifications
 from replication.errors import PeerError
-from replication.ledger import quotas
-from replication.ledger.admission import split_evidence
-from replication.ledger.results import Outcome
-from replication.ledger.state import State
 from replication.node.core import Core, UnhandledMessageError
 from replication.node.core.inbox import Inbox
-from replication.ordering.messages import MESSAGES, Message, Proposed
-from replication.ordering.validation import BlockRefusedError
-from replication.schema.epochs import Add, AddExecutor, ExecutorIdentity, Remove, UpdateRules, Voter, prove_possession
-from replication.schema.records import Proposal
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.crypto.keys import verifications
+from replication.protocol.ledger import quotas
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.state import State
+from replication.protocol.ordering.messages import MESSAGES, Message, Proposed
+from replication.protocol.ordering.validation import BlockRefusedError
+from replication.protocol.schema.epochs import (
+    Add,
+    AddExecutor,
+    ExecutorIdentity,
+    Remove,
+    UpdateRules,
+    Voter,
+    prove_possession,
+)
+from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.voting_rules import ClusterRules
 
 SIGNATURE_US: Final = 90.0
 """The simulated cost of one signature check, in microseconds."""

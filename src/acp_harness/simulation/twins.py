@@ -35,15 +35,16 @@ from acp_harness.simulation.signatures import FastKey, fast_signatures
 from acp_harness.simulation.world import make_genesis
 from replication._util.codec import encode
 from replication.errors import InvariantError, PeerError
-from replication.ledger.application import VotingApplication
-from replication.ledger.apply import apply_entry
-from replication.ledger.state import EmptyHistory, State
-from replication.ordering.equivocation import statements_conflict
-from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
-from replication.ordering.replica import Output, Replica, Restored
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.genesis import Genesis
-from replication.schema.records import (
+from replication.node.storage.database import genesis_entry, genesis_header
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.apply import apply_entry
+from replication.protocol.ledger.state import EmptyHistory, State
+from replication.protocol.ordering.equivocation import statements_conflict
+from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
+from replication.protocol.ordering.replica import Output, Replica, Restored
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import (
     NO_EVIDENCE,
     Block,
     Commit,
@@ -52,7 +53,6 @@ from replication.schema.records import (
     Signed,
     SignedBatch,
 )
-from replication.storage.database import genesis_entry, genesis_header
 
 VOTERS: Final = 4
 PROCESSES: Final = VOTERS + 1

@@ -25,16 +25,16 @@ from replication._util.codec import encode
 from replication.consensus.approval import DEFAULT_APPROVAL_RULES, GOVERNANCE, ActionRules
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
-from replication.ledger.admission import split_evidence
-from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch
-from replication.ordering.messages import Message
-from replication.ordering.pacemaker import ReplicaSettings
-from replication.schema.epochs import Add, Remove, Replace, Voter, prove_possession
-from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
-from replication.schema.records import Proposal
-from replication.schema.restrictions import Restriction
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ordering.messages import Message
+from replication.protocol.ordering.pacemaker import ReplicaSettings
+from replication.protocol.schema.epochs import Add, Remove, Replace, Voter, prove_possession
+from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.voting_rules import ClusterRules
 
 ROUND_MS: Final = 400
 ACTIONS: Final = ("quarantine", "restrict", "release", "terminate")

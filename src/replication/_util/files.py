@@ -29,7 +29,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from replication._util.descriptors import DIRECTORY, opened
+from replication._util.host.descriptors import DIRECTORY, opened
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError
 

@@ -1,7 +1,7 @@
 """Limits and constants on which both ends of a connection, or the writer and the reader of a file, must agree.
 
 Changing a value affects compatibility with other releases. The limits of the ordering protocol are in
-`ordering.limits`, and a node's quotas for its callers are in `node.runtime.quotas`.
+`protocol.ordering.limits`, and a node's quotas for its callers are in `node.runtime.quotas`.
 """
 
 from __future__ import annotations

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from replication._util.addresses import UNIX, split_address, unix_socket_path
-from replication._util.descriptors import opened
-from replication._util.linux import O_PATH
+from replication._util.host.descriptors import opened
+from replication._util.host.linux import O_PATH
 from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError

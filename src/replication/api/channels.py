@@ -13,7 +13,7 @@ import secrets
 from typing import Final
 
 from replication._util.limits import MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES
-from replication.crypto.roles import server_name
+from replication.protocol.crypto.roles import server_name
 
 Options = tuple[tuple[str, int | str], ...]
 

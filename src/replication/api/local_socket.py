@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from replication._util.descriptors import DIRECTORY, opened
+from replication._util.host.descriptors import DIRECTORY, opened
 from replication._util.limits import MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES
 from replication.api.channels import RECONNECT, Options
 

@@ -19,16 +19,16 @@ from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT,
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
-from replication.schema.call_details import CallDetails, ConversationId
-from replication.schema.grants import Grant as Grant
-from replication.schema.records import Cause as Cause
-from replication.schema.records import Explanation as Explanation
-from replication.schema.records import FindingRecord as FindingRecord
-from replication.schema.records import Passage as Passage
-from replication.schema.records import PassagePart as PassagePart
-from replication.schema.records import ProposalId as ProposalId
-from replication.schema.records import Salt, TallyCause, Text
-from replication.schema.restrictions import Restriction as Restriction
+from replication.protocol.schema.call_details import CallDetails, ConversationId
+from replication.protocol.schema.grants import Grant as Grant
+from replication.protocol.schema.records import Cause as Cause
+from replication.protocol.schema.records import Explanation as Explanation
+from replication.protocol.schema.records import FindingRecord as FindingRecord
+from replication.protocol.schema.records import Passage as Passage
+from replication.protocol.schema.records import PassagePart as PassagePart
+from replication.protocol.schema.records import ProposalId as ProposalId
+from replication.protocol.schema.records import Salt, TallyCause, Text
+from replication.protocol.schema.restrictions import Restriction as Restriction
 
 T = TypeVar("T")
 
@@ -539,7 +539,7 @@ class VerdictHistogram(Struct, frozen=True):
 
 
 class VerdictProofs(Struct, frozen=True):
-    """Verdicts with their proofs. Each excerpt is a `verify.permits.LogExcerpt` in canonical JSON."""
+    """Verdicts with their proofs. Each excerpt is a `protocol.verify.permits.LogExcerpt` in canonical JSON."""
 
     excerpts: Annotated[tuple[bytes, ...], Meta(max_length=DEFAULT_PAGE_SIZE)]
     checkpoint: bytes = b""

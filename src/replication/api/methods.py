@@ -52,7 +52,7 @@ from replication.api.messages import (
     WatchRequest,
     WithdrawApprovalRequest,
 )
-from replication.crypto.roles import Role
+from replication.protocol.crypto.roles import Role
 from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2
 
 

@@ -1,6 +1,6 @@
 """The automatic renewal of the TLS certificate in a directory that joined through an issuer.
 
-A `Renewer` only replaces the files. Nodes (`node.setup.tls_reload`) and clients (`client.credentials`) follow the
+A `Renewer` only replaces the files. Nodes (`node.setup.tls_reload`) and clients (`api.client.credentials`) follow the
 files, whichever process replaced them. Any number of processes can renew one directory: they take turns under a file
 lock, and only the first finds the certificate due.
 
@@ -32,8 +32,8 @@ import msgspec
 
 from replication._util.addresses import is_address
 from replication._util.codec import MalformedError, decode, encode
-from replication._util.descriptors import DIRECTORY, lock_within, opened
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file, write_private
+from replication._util.host.descriptors import DIRECTORY, lock_within, opened
 from replication._util.http_client import REQUEST_HEADERS, fetch
 from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
@@ -46,9 +46,10 @@ from replication.api.credentials import (
     install_certificate,
     read_key_pair,
 )
-from replication.crypto import pki
-from replication.crypto.keys import SigningKey
-from replication.crypto.renewal_messages import (
+from replication.errors import OperatorError
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.renewal_messages import (
     ISSUER_FILE,
     MAX_RENEWAL_BYTES,
     RENEW_PATH,
@@ -59,9 +60,8 @@ from replication.crypto.renewal_messages import (
     RenewalResponse,
     create_request,
 )
-from replication.crypto.revocation import revocation_entries
-from replication.crypto.roles import SIGNING_ROLES, CertificateError, Identity
-from replication.errors import OperatorError
+from replication.protocol.crypto.revocation import revocation_entries
+from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateError, Identity
 
 REQUEST_SECONDS: Final = 5.0
 """The time limit of one request to the issuer."""

@@ -8,7 +8,8 @@
 * `rpc`: the gRPC services for clients, peers and enforcement points, with authentication and error mapping.
 * `server`: process startup and shutdown.
 
-The effect of a vote is defined in `replication.ledger`, and the ordering protocol in `replication.ordering`.
+The effect of a vote is defined in `replication.protocol.ledger`, and the ordering protocol in
+`replication.protocol.ordering`.
 
 A manual vote passes through these steps:
 
@@ -24,7 +25,7 @@ To extend the node:
 
 * **An RPC**: add its request and roles to `api.methods.CALLS`, its definition to `proto/`, a handler to
   `rpc.client_service.ClientService`, and a method to both `AsyncClient` and `Client`.
-* **A reason to reject a vote**: add it to `ledger.results.Reason`, check it in `ledger.validate` and `verify.replay`,
-  and give it a gRPC status in `rpc.status`.
+* **A reason to reject a vote**: add it to `protocol.ledger.results.Reason`, check it in `protocol.ledger.validate` and
+  `protocol.verify.replay`, and give it a gRPC status in `rpc.status`.
 * **A metric**: declare it in `metrics.exporter`. If it needs a new value, add a field to `Snapshot` there.
 """

@@ -16,10 +16,10 @@ from replication.policy.checks.labels import matches_name, restricts
 from replication.policy.file.format import ApproversTable, PolicyFile
 from replication.policy.file.loading import PolicySet
 from replication.policy.settings import PolicySettings
-from replication.schema.epochs import Epoch
-from replication.schema.grants import GRANT
-from replication.schema.records import CountedApproval, Proposal
-from replication.schema.status_list import Approver, count_trust_domains
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.grants import GRANT
+from replication.protocol.schema.records import CountedApproval, Proposal
+from replication.protocol.schema.status_list import Approver, count_trust_domains
 
 SAFE_TO_REJECT: Final = frozenset({PERMIT, GRANT, RELEASE})
 """The actions whose rejection gives an agent nothing, so that rejections from a single trust domain suffice."""

@@ -10,7 +10,7 @@ from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import POLICY
 from replication.policy.file.hosts import entries_for
 from replication.policy.file.loading import PolicySet
-from replication.schema.connections import DESTINATION, PRIVATE_ADDRESS, Connection
+from replication.protocol.schema.connections import DESTINATION, PRIVATE_ADDRESS, Connection
 
 
 def evaluate_connection(policy_set: PolicySet | None, fixed_name: str, arguments: Mapping[str, object]) -> Evaluation:

@@ -28,9 +28,9 @@ from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.cel import short_text
 from replication.policy.evaluation import DENY_CACHE_SECONDS, Answer, Diagnostic, Evaluation
-from replication.schema.permits import PROBE_NAME, PermitRequest
-from replication.schema.restrictions import Restriction
-from replication.schema.secrets import mask_text
+from replication.protocol.schema.permits import PROBE_NAME, PermitRequest
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.secrets import mask_text
 
 ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 """The sustained interval between log lines about the policy errors of one proposer."""

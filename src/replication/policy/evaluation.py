@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Final
 
 from replication.policy.checks.findings import Finding
-from replication.schema.records import Charge, Passage
+from replication.protocol.schema.records import Charge, Passage
 
 DENY_CACHE_SECONDS: Final = 60
 

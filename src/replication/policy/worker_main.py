@@ -24,7 +24,7 @@ from typing import BinaryIO, Final, Protocol, runtime_checkable
 from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
-from replication._util.memory import resident_bytes
+from replication._util.host.memory import resident_bytes
 from replication.policy.engine import PolicyError, PolicyInput, WorkerInput, decoded, load_python_policy
 from replication.policy.evaluation import Evaluation
 from replication.policy.modules import Module, pin_modules

@@ -12,13 +12,13 @@ from typing import Final
 
 from replication._util.codec import encode
 from replication.consensus.approval import APPROVER, ApprovalRules
-from replication.crypto.keys import SigningKey
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import Voter, prove_possession
-from replication.schema.genesis import Genesis, GenesisDocument
-from replication.schema.status_list import Approver, EnrolledDevice, StatusList
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import Store
+from replication.node.storage.database import Store
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Voter, prove_possession
+from replication.protocol.schema.genesis import Genesis, GenesisDocument
+from replication.protocol.schema.status_list import Approver, EnrolledDevice, StatusList
+from replication.protocol.schema.voting_rules import ClusterRules
 
 VOTER: Final = "node-1"
 

@@ -20,13 +20,11 @@ from replication._util.codec import encode
 from replication._util.times import clock_offset, host_time_ms
 from replication.api import convert, messages
 from replication.api.methods import CALLS
-from replication.crypto.roles import Identity, Role
 from replication.errors import CallerError
-from replication.ledger.calls import find_call
-from replication.ledger.state import OpenProposal, State
-from replication.node.rpc.approval_service import ApprovalService
+from replication.node.permits.approval_service import ApprovalService
+from replication.node.permits.permit_service import PermitService
+from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.rpc.client_service import ClientService
-from replication.node.rpc.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
@@ -35,7 +33,6 @@ from replication.node.server import create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
-from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.approvers import follow_approvers
 from replication.policy.engine import ProposalInput, WorkerInput, decoded
 from replication.policy.evaluation import Evaluation
@@ -44,10 +41,13 @@ from replication.policy.file.policy import FilePolicy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
-from replication.schema.call_details import CallDetails
-from replication.schema.grants import Grant, value_text
-from replication.schema.permits import PermitVerdict
-from replication.schema.records import Approval, DeviceSigned, Excerpt
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.ledger.calls import find_call
+from replication.protocol.ledger.state import OpenProposal, State
+from replication.protocol.schema.call_details import CallDetails
+from replication.protocol.schema.grants import Grant, value_text
+from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.schema.records import Approval, DeviceSigned, Excerpt
 from replication.testing._founding import ADDRESS, VOTER, found_cluster
 
 ENFORCER: Final = "test"

@@ -12,19 +12,19 @@ from typing import Any, Final
 from msgspec import Struct
 
 from agent_consensus import _http
-from replication.client.config import Endpoint
-from replication.client.credentials import Credentials
-from replication.client.transport import Transport
+from replication.api.client.config import Endpoint
+from replication.api.client.credentials import Credentials
+from replication.api.client.transport import Transport
+from replication.enforcer.gate.gate import Gate, GateResult, result_for
+from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.permits.store import SCHEMA, CallStore
+from replication.enforcer.sidecar import native
+from replication.enforcer.sidecar.accounts import Account
+from replication.enforcer.sidecar.adapter import Backend, Request
+from replication.enforcer.sidecar.callers import ANY_AGENT
 from replication.errors import PermitError
-from replication.gate.gate import Gate, GateResult, result_for
-from replication.permits.enforcer import PermitEnforcer
-from replication.permits.store import SCHEMA, CallStore
-from replication.schema.epochs import Epoch
-from replication.schema.secrets import mask_text
-from replication.sidecar import native
-from replication.sidecar.accounts import Account
-from replication.sidecar.adapter import Backend, Request
-from replication.sidecar.callers import ANY_AGENT
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.secrets import mask_text
 from replication.testing._node import ENFORCER, NO_DIRECTORY, InProcessNode
 from replication.testing._thread import LoopThread
 

@@ -42,19 +42,19 @@ from replication.admin.doctor.doctor_policies import (
     diagnose_automation,
     diagnose_policies,
 )
+from replication.api.client import AsyncClient, ClientConfig, Endpoint
+from replication.api.client.status import merge
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
-from replication.client import AsyncClient, ClientConfig, Endpoint
-from replication.client.status import merge
+from replication.enforcer.gate.cache import age_seconds, require_fresh
+from replication.enforcer.gate.sources import NodeSource, StatusListSource
+from replication.enforcer.gate.sync import Progress, StatusListSync
+from replication.enforcer.permits.transport import verdict_seconds
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
-from replication.gate.cache import age_seconds, require_fresh
-from replication.gate.sources import NodeSource, StatusListSource
-from replication.gate.sync import Progress, StatusListSync
-from replication.node.rpc.status import RpcReason
-from replication.permits.transport import verdict_seconds
-from replication.schema.epochs import Voter
-from replication.schema.genesis import Genesis
-from replication.schema.permits import probe_request
-from replication.schema.records import AuditEventType
+from replication.node.runtime.status import RpcReason
+from replication.protocol.schema.epochs import Voter
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import probe_request
+from replication.protocol.schema.records import AuditEventType
 from replication.ui.text.policies import ERRORS, problems_by_nodes
 
 SURVEY_SECONDS = 3.0

@@ -14,13 +14,13 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.formats.names import decode_name
 from replication._util.codec import encode
 from replication._util.version import VERSION
-from replication.activity.calls import Call, Outcome, VoterVerdict
-from replication.activity.decisions import VerifiedDecision
-from replication.activity.stream import Gap, Record
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision
-from replication.permits.objections import OBJECTIONS
-from replication.schema.genesis import Genesis
+from replication.enforcer.permits.objections import OBJECTIONS
+from replication.protocol.schema.genesis import Genesis
+from replication.ui.activity.calls import Call, Outcome, VoterVerdict
+from replication.ui.activity.decisions import VerifiedDecision
+from replication.ui.activity.stream import Gap, Record
 from replication.ui.text.calls import approval_extent, render_agent, render_call, render_caller
 from replication.ui.text.describe import describe
 from replication.ui.text.labels import word_for

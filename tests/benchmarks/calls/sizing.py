@@ -27,8 +27,8 @@ from msgspec import Raw, json
 from tests.benchmarks.calls.conversations import RESULT_BYTES, TOOLS, Conversation
 from tests.benchmarks.calls.engines import Meter, measure_idle
 from tests.benchmarks.calls.report import figure, table
-from tests.support.fleet_load import CALLERS, CONVERSATION_CALLS, Kind, Load, RunningFleet, running_fleet
-from tests.support.permits import request_for
+from tests.support.enforcer.fleet_load import CALLERS, CONVERSATION_CALLS, Kind, Load, RunningFleet, running_fleet
+from tests.support.enforcer.permits import request_for
 from tests.support.real_cluster import WAIT_SECONDS, Cluster
 
 from agent_consensus.collection.builder import TranscriptBuilder
@@ -38,13 +38,13 @@ from replication._util.codec import decode
 from replication.api import methods
 from replication.api.channels import channel_options
 from replication.api.messages import ListSeenAgentsRequest, ProbePermitRequest
-from replication.crypto.roles import Role
-from replication.ledger.quotas import Part, nominal_size
-from replication.ledger.state import REMEMBERED_DAYS
 from replication.node.setup.config import NodeConfig, read_config
 from replication.node.setup.memory import MemorySizes
-from replication.schema.permits import SignedVerdicts, VerdictValue
-from replication.schema.transcript_cache import TranscriptCache
+from replication.protocol.crypto.roles import Role
+from replication.protocol.ledger.quotas import Part, nominal_size
+from replication.protocol.ledger.state import REMEMBERED_DAYS
+from replication.protocol.schema.permits import SignedVerdicts, VerdictValue
+from replication.protocol.schema.transcript_cache import TranscriptCache
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 NODE = "node-4"

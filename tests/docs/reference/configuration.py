@@ -13,7 +13,7 @@ from tests.docs.reference.markdown import describe, prose, table
 from replication.node.setup.config import NodeConfig
 from replication.policy import cel
 from replication.policy.file.format import PolicyFile
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.notify.messages import EventType, NotifySettings
 
 _TYPE_NAMES: dict[type, str] = {

@@ -12,8 +12,8 @@ from tests.docs.reference.markdown import PACKAGES, describe, table
 
 from replication import errors
 from replication.cli.common.main import ExitCode
-from replication.ledger.results import Reason
-from replication.node.rpc.status import RpcReason
+from replication.node.runtime.status import RpcReason
+from replication.protocol.ledger.results import Reason
 
 
 def render() -> Iterator[str]:

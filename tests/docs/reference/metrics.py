@@ -8,8 +8,8 @@ from typing import Any
 from tests.docs.reference.markdown import required, table
 
 from replication.admin.hosts import backup_metrics
+from replication.admin.issuer import metrics as issuer_metrics
 from replication.cli.agents import status_list
-from replication.issuer import metrics as issuer_metrics
 from replication.node.metrics.exporter import SNAPSHOT_METRICS
 from replication.node.runtime.counters import INSTRUMENTED_METRICS
 

@@ -1,4 +1,4 @@
-"""The connection of a `tests.support.phone.Phone` to a console in the lab."""
+"""The connection of a `tests.support.ui.phone.Phone` to a console in the lab."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from urllib.parse import urlencode
 
 from tests.engines.lab.hosts import Host
-from tests.support.served_console import WAIT_SECONDS, Response, Visitor
+from tests.support.ui.served_console import WAIT_SECONDS, Response, Visitor
 
 
 class HostBrowser(Visitor):

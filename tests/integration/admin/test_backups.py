@@ -17,11 +17,11 @@ from replication._util.files import KeyFileError, seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.hosts.backups import BackupError, back_up, restore
 from replication.cli.common.main import ExitCode, main
-from replication.crypto.pki import create_ca
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory, check_node_dir
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.protocol.crypto.pki import create_ca
 
 PASSPHRASE = "correct horse battery"
 POLICY = (

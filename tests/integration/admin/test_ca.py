@@ -5,19 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
-from acp_harness.faults.hosts import add_host
+from acp_harness.faults.kinds.hosts import add_host
 from replication._util.files import read_private
 from replication.admin.enrollment import ca
 from replication.admin.enrollment.ca import fingerprints, renew_clients, renew_locally, rotate, trust
 from replication.admin.enrollment.enroll import create_root_ca
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.hosts.backups import back_up, restore
-from replication.crypto.pki import issuing_ca
-from replication.crypto.roles import CertificateForeignError, Role
 from replication.errors import OperatorError
 from replication.node.setup.directory import check_node_dir
+from replication.protocol.crypto.pki import issuing_ca
+from replication.protocol.crypto.roles import CertificateForeignError, Role
 
 
 class EnrolledCluster:

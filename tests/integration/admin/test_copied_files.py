@@ -7,19 +7,19 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.support.certificates import issue
-from tests.support.recorder import Recorder
+from tests.support.protocol.certificates import issue
+from tests.support.protocol.recorder import Recorder
 
 from replication.admin.enrollment.ca import INVITATION_FILE, load_ca, read_invitation
 from replication.admin.enrollment.enroll import create_root_ca
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.main import ExitCode, main
 from replication.cli.decisions.propose import parse_evidence
-from replication.crypto.pki import create_ca
-from replication.crypto.roles import Identity, Role
 from replication.node.setup.directory import NodeDirectory, add_revoked, read_revoked
 from replication.policy.file.loading import parse_policy, read_policy
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.verify.genesis_file import load_genesis
 
 CHANGES: dict[str, Callable[[bytes], bytes]] = {
     "git on Windows": lambda raw: raw.replace(b"\n", b"\r\n"),

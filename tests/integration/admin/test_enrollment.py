@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
-from acp_harness.faults.hosts import add_host
+from acp_harness.faults.kinds.hosts import add_host
 from replication._util.codec import encode_pretty
 from replication._util.files import write_private
 from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses
@@ -28,14 +28,14 @@ from replication.admin.enrollment.join_request import (
 )
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
-from replication.client import ClientConfig
-from replication.crypto import pki
-from replication.crypto.keys import SigningKey
-from replication.crypto.pki import create_ca, create_csr
-from replication.crypto.roles import Role
+from replication.api.client import ClientConfig
 from replication.errors import OperatorError
 from replication.node.setup.directory import check_node_dir
-from replication.schema.genesis import GenesisError
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.pki import create_ca, create_csr
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.genesis import GenesisError
 
 INVITATION = Invitation("test", "ab" * 32, create_ca("test")[0].decode())
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import Phone
-from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.approvers import Phone
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from tests.unit.admin.test_doctor import NODES, observations, status
 from tests.unit.ui.test_approver_status import approver
 from tests.unit.ui.test_notification_messages import OPEN
@@ -25,11 +25,11 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.policy.approvers import approver_policy_of
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
-from replication.schema.epochs import Add, Remove, RepairClock, UpdateRules, apply_change
-from replication.schema.records import RemoveApprover
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Add, Remove, RepairClock, UpdateRules, apply_change
+from replication.protocol.schema.records import RemoveApprover
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import EpochChain
-from replication.verify.genesis_file import load_genesis
 
 CONSOLE = "https://one.example"
 OTHER = "https://two.example"
@@ -78,7 +78,7 @@ def test_change_warns_only_of_a_group_that_it_blocks(
     change: object,
     expected: str,
 ) -> None:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
     builder = LedgerBuilder(voters, rules=rules_with("@anna", "@bob"), key=real_key)
     epochs = EpochChain(builder.genesis)
     if change == "add to a pending voter":

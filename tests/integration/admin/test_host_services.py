@@ -14,9 +14,9 @@ from replication.admin.enrollment.provision import parse_policy
 from replication.admin.hosts import host_services
 from replication.admin.hosts.host_services import format_options, installing_settings, select_service, settings_files
 from replication.cli.common.main import ExitCode, main
-from replication.crypto.roles import Role
 from replication.errors import CallerError
 from replication.node.setup.config import read_settings
+from replication.protocol.crypto.roles import Role
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
 MANUAL = NodeOptions(parse_policy("manual"))

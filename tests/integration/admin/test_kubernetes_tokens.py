@@ -10,11 +10,11 @@ from typing import Any
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
-from tests.support.kubernetes_tokens import ACCOUNT, DISCOVERY_PATH, KEYS_PATH, TokenSigner, token_signer
+from tests.support.admin.kubernetes_tokens import ACCOUNT, DISCOVERY_PATH, KEYS_PATH, TokenSigner, token_signer
 
-from replication.issuer import kubernetes
-from replication.issuer.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
-from replication.issuer.kubernetes import KEYS_SECONDS, REFETCH_SECONDS, TokenVerifier, fetch_keys
+from replication.admin.issuer import kubernetes
+from replication.admin.issuer.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
+from replication.admin.issuer.kubernetes import KEYS_SECONDS, REFETCH_SECONDS, TokenVerifier, fetch_keys
 
 AUDIENCE = "acp:cluster"
 

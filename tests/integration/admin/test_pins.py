@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from acp_harness.faults.hosts import add_host
+from acp_harness.faults.kinds.hosts import add_host
 from replication._util.toml import ConfigError
 from replication.admin.enrollment import ca, pins
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api import local_socket
-from replication.client import ClientConfig, resolve
-from replication.crypto.pki import key_digest, load_key
-from replication.crypto.roles import Role
+from replication.api.client import ClientConfig, resolve
 from replication.errors import CallerError
 from replication.node.setup.config import read_config
+from replication.protocol.crypto.pki import key_digest, load_key
+from replication.protocol.crypto.roles import Role
 
 
 @pytest.fixture

@@ -12,29 +12,29 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import Phone, enrolled
-from tests.support.ledger_builder import NONCE, START_MS, LedgerBuilder, certify, real_key
-from tests.support.status_lists import build_status_list_files, latest_pin, write_status_list
+from tests.support.protocol.approvers import Phone, enrolled
+from tests.support.protocol.ledger_builder import NONCE, START_MS, LedgerBuilder, certify, real_key
+from tests.support.protocol.status_lists import build_status_list_files, latest_pin, write_status_list
 
 from replication._util.codec import encode
 from replication.admin.hosts.backups import back_up, restore
 from replication.admin.hosts.recovery import prepare_recovery
+from replication.admin.issuer.tokens import Charter
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common.main import ExitCode, main
-from replication.crypto.pki import create_ca
+from replication.enforcer.gate.gate import Gate
 from replication.errors import ReplicationError
-from replication.gate.gate import Gate
-from replication.issuer.tokens import Charter
-from replication.schema.epochs import UpdateRules, Voter, prove_possession
-from replication.schema.genesis import Genesis, GenesisDocument, GenesisError, build_genesis, parse_genesis
-from replication.schema.recovery import CarriedHold, number_holds
-from replication.schema.status_list import StatusList
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import Store
-from replication.storage.scrubber import scrub
+from replication.node.storage.database import Store
+from replication.node.storage.scrubber import scrub
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.schema.epochs import UpdateRules, Voter, prove_possession
+from replication.protocol.schema.genesis import Genesis, GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.recovery import CarriedHold, number_holds
+from replication.protocol.schema.status_list import StatusList
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.status_list import HEAD_FILE, read_head
 from replication.verify import verify_export
-from replication.verify.genesis_file import load_genesis
-from replication.verify.status_list import HEAD_FILE, read_head
 
 CA_CERTIFICATE = create_ca("test")[0].decode()
 RULES = ClusterRules(default_window_ms=0)

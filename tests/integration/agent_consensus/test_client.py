@@ -1,6 +1,6 @@
 """The client against a scripted HTTP server: finding the sidecar, failed connections and malformed responses.
 
-`tests/system/test_life_cycle.py` tests the client with a real sidecar and real voters.
+`tests/system/enforcer/test_life_cycle.py` tests the client with a real sidecar and real voters.
 """
 
 from __future__ import annotations

@@ -9,12 +9,12 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.auth_server import CLUSTER, AuthServer
-from tests.support.certificates import issue
+from tests.support.node.auth_server import CLUSTER, AuthServer
+from tests.support.protocol.certificates import issue
 
-from acp_harness.faults.proxy import Impairment, LinkProxy
+from acp_harness.faults.testbed.proxy import Impairment, LinkProxy
 from replication.api.channels import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, SERVER_KEEPALIVE, channel_options
-from replication.crypto.roles import Role
+from replication.protocol.crypto.roles import Role
 
 pytestmark = pytest.mark.slow
 

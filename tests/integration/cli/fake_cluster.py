@@ -23,8 +23,8 @@ import grpc
 from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from msgspec.structs import replace
-from tests.support.findings import explanation
-from tests.support.recorder import Recorder
+from tests.support.policy.findings import explanation
+from tests.support.protocol.recorder import Recorder
 
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode, encode
@@ -35,12 +35,12 @@ from replication.api.channels import CALL_ID_KEY, EPOCH_REVISION_KEY
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, response_input
 from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
-from replication.crypto.keys import SigningKey
-from replication.schema.genesis import Genesis
-from replication.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
-from replication.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause, VerdictCode
-from replication.verify.genesis_file import load_genesis
-from replication.verify.permits import LogExcerpt
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
+from replication.protocol.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause, VerdictCode
+from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.permits import LogExcerpt
 
 HEAD = "ab" * 32
 

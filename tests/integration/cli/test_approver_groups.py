@@ -9,7 +9,7 @@ import pytest
 from replication.admin.enrollment.join_request import EnrollmentError
 from replication.admin.enrollment.provision import parse_policy, provision_cluster
 from replication.consensus.approval import ApprovalRules
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.voting_rules import ClusterRules
 
 GROUPS = {"oncall": frozenset({"@anna", "@bob", "@carl"}), "solo": frozenset({"@anna", "node-1"})}
 

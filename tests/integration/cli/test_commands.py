@@ -20,13 +20,13 @@ import pytest
 from tests.integration.cli.fake_cluster import HEAD, FakeCluster, Service, decided
 
 from replication._util.codec import encode
+from replication.api.client import Client
 from replication.api.messages import Decision, Grant, GrantOffer
 from replication.cli.audit import audit
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import print_verbatim
-from replication.client import Client
-from replication.schema.epochs import UpdateRules
-from replication.storage.proofs import epoch_proofs
+from replication.node.storage.proofs import epoch_proofs
+from replication.protocol.schema.epochs import UpdateRules
 
 OFFER = GrantOffer(Grant("agent-7", "send", "to", '"ann"'))
 

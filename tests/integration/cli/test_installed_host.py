@@ -17,20 +17,20 @@ from replication._util.codec import encode
 from replication._util.files import KeyFileError
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.hosts import host_services
+from replication.admin.issuer import administration
+from replication.admin.issuer.directory import IssuerDirectory
+from replication.admin.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
+from replication.admin.issuer.joining import UNFINISHED_FILE, JoinOptions
+from replication.admin.issuer.tokens import Charter, Token
 from replication.cli.common import installed_host
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import CommandResult
 from replication.cli.operations import admin_invite, admin_issuer
-from replication.crypto.keys import SigningKey
-from replication.crypto.roles import Role
-from replication.issuer import administration
-from replication.issuer.directory import IssuerDirectory
-from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
-from replication.issuer.joining import UNFINISHED_FILE, JoinOptions
-from replication.issuer.tokens import Charter, Token
-from replication.schema.genesis import Genesis, parse_genesis
-from replication.schema.records import Device, DeviceSigned
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.genesis import Genesis, parse_genesis
+from replication.protocol.schema.records import Device, DeviceSigned
+from replication.protocol.verify.genesis_file import load_genesis
 
 
 @pytest.fixture(scope="module")

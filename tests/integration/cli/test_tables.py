@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
-from tests.support.recorder import add_sample_history
+from tests.support.protocol.recorder import add_sample_history
 
 from acp_harness.__main__ import main as harness_main
 from replication.cli.common.main import main

@@ -18,9 +18,9 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from replication._util.codec import encode
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.schema.epochs import Replace, UpdateRules, apply_change
-from replication.schema.records import ApprovedChange
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Replace, UpdateRules, apply_change
+from replication.protocol.schema.records import ApprovedChange
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.entries import read_change
 
 RULES = ClusterRules(

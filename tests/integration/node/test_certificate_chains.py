@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from tests.support.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer
-from tests.support.certificates import issue
+from tests.support.node.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer
+from tests.support.protocol.certificates import issue
 
-from replication.crypto import pki
-from replication.crypto.roles import Identity, Role
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.roles import Identity, Role
 
 Pair = tuple[bytes, bytes]
 REJECTED = "UNAUTHENTICATED"

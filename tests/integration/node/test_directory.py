@@ -12,13 +12,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
 from replication._util.toml import ConfigError
 from replication.cli.common.options import ConnectionOptions
-from replication.crypto import pki, roles
-from replication.crypto.keys import SigningKey
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import (
@@ -29,10 +27,12 @@ from replication.node.setup.directory import (
     open_node_dir,
 )
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.epochs import Voter, prove_possession
-from replication.schema.genesis import GenesisDocument, GenesisError, build_genesis
-from replication.schema.voting_rules import ClusterRules
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto import pki, roles
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.epochs import Voter, prove_possession
+from replication.protocol.schema.genesis import GenesisDocument, GenesisError, build_genesis
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
 
 NONCE = "0b" * 32
 DAY = dt.timedelta(days=1)

@@ -13,19 +13,19 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.auth_server import CLUSTER, AuthServer, trust_files
-from tests.support.certificates import issue
-from tests.support.http2 import Connection, tls_context
+from tests.support.node.auth_server import CLUSTER, AuthServer, trust_files
+from tests.support.node.http2 import Connection, tls_context
+from tests.support.protocol.certificates import issue
 
 from replication._util.listener import select_evictions
-from replication.crypto.pki import create_ca
-from replication.crypto.roles import Role
 from replication.node.rpc import eviction
 from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.crypto.roles import Role
 
 pytestmark = pytest.mark.slow
 

@@ -17,18 +17,18 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
-from tests.support.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer, trust_files
-from tests.support.certificates import issue
-from tests.support.http2 import Connection, tls_context
+from tests.support.node.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer, trust_files
+from tests.support.node.http2 import Connection, tls_context
+from tests.support.protocol.certificates import issue
 
-from replication.crypto import pki
-from replication.crypto.pki import create_ca
-from replication.crypto.roles import Identity, Role
 from replication.node.rpc.interceptor import ACCESS
-from replication.node.rpc.status import RequestRejectedError
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import ConcurrencyQuota
+from replication.node.runtime.status import RequestRejectedError
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.crypto.roles import Identity, Role
 from replication.v1 import audit_pb2, cluster_pb2, peer_pb2, permit_pb2, voting_pb2
 
 

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.small_world import SmallWorld
+from tests.support.node.small_world import SmallWorld
 
 from acp_harness.simulation.attacks import command_of
 from acp_harness.simulation.host import Host, Pairs
 from replication._util.codec import encode
 from replication.consensus.model import VoteValue
 from replication.node.core import Fetch
-from replication.ordering.messages import CommandOffer, Heartbeat, Message, Proposed
-from replication.schema.records import (
+from replication.protocol.ordering.messages import CommandOffer, Heartbeat, Message, Proposed
+from replication.protocol.schema.records import (
     NO_EVIDENCE,
     Commit,
     Proposal,

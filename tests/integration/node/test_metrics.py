@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from prometheus_client import PlatformCollector, ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 from tests.docs.reference.metrics import NODE_METRICS
+from tests.support.node.snapshots import snapshot, status, summary
 from tests.support.served_http import ServedHttp
-from tests.support.snapshots import snapshot, status, summary
 
 from replication._util.listener import Listener
 from replication._util.metrics import MetricDescription
@@ -31,7 +31,7 @@ from replication.node.metrics.exporter import (
 )
 from replication.node.metrics.hold_counts import HoldCounts
 from replication.node.runtime.counters import MetricType
-from replication.schema.status_list import Hold, PendingAction, StatusList
+from replication.protocol.schema.status_list import Hold, PendingAction, StatusList
 
 
 def value(state: Snapshot, name: str, /, **labels: str) -> float:

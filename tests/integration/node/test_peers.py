@@ -13,16 +13,13 @@ from typing import Any, cast
 import grpc
 import pytest
 from msgspec import Raw
-from tests.support.auth_server import MemoryPins, epoch_of, trust_files
-from tests.support.certificates import issue
-from tests.support.small_world import SmallWorld
+from tests.support.node.auth_server import MemoryPins, epoch_of, trust_files
+from tests.support.node.small_world import SmallWorld
+from tests.support.protocol.certificates import issue
 
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
-from replication.crypto.keys import SigningKey
-from replication.crypto.pki import create_ca
-from replication.crypto.roles import Role, server_name
 from replication.errors import PeerError, ReplicationError
 from replication.node.rpc import peer_service
 from replication.node.rpc.interceptor import AuthInterceptor
@@ -46,7 +43,10 @@ from replication.node.runtime.peers import (
 )
 from replication.node.setup import voter_keys
 from replication.node.setup.voter_keys import VoterKeys
-from replication.ordering.messages import BlockRequest, CommandOffer, Message, read_message
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.crypto.roles import Role, server_name
+from replication.protocol.ordering.messages import BlockRequest, CommandOffer, Message, read_message
 from replication.v1 import peer_pb2
 
 CLUSTER = "2a" * 32

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
 from replication.admin.enrollment.provision import provision_cluster
-from replication.crypto.pki import create_ca, create_intermediate, fingerprint, key_digest
-from replication.crypto.roles import Role
 from replication.errors import OperatorError
 from replication.node.setup.directory import NodeDirectory, add_revoked, check_node_dir, read_revoked
+from replication.protocol.crypto.pki import create_ca, create_intermediate, fingerprint, key_digest
+from replication.protocol.crypto.roles import Role
 
 AUTHORITY = create_ca("test")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
 from replication.admin.enrollment.ca import rotate, trust
 from replication.admin.enrollment.provision import provision_cluster
-from replication.crypto.roles import Role
 from replication.node.setup.directory import TlsFiles, open_node_dir
 from replication.node.setup.tls_reload import CertificateReloader
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.roles import Role
+from replication.protocol.verify.genesis_file import load_genesis
 
 
 def test_tls_reloader_reloads_only_when_certificates_change(tmp_path: Path) -> None:

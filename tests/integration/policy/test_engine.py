@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.evaluations import encoded_call, evaluate_now
+from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from replication._util.limits import MAX_TEXT
 from replication.consensus import VoteValue

@@ -13,16 +13,17 @@ import pytest
 from hypothesis import event, example, given
 from hypothesis import strategies as st
 from msgspec import Raw
-from tests.support.conversations import Entries, declared, ran, transcript_of, user
-from tests.support.costly_calls import FAMILIES
-from tests.support.costly_calls import POLICY as COSTLY_POLICY
-from tests.support.evaluations import encoded_call
+from tests.support.policy.conversations import Entries, declared, ran, transcript_of, user
+from tests.support.policy.costly_calls import FAMILIES
+from tests.support.policy.costly_calls import POLICY as COSTLY_POLICY
+from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, record
 from replication.policy.cel import Expression
-from replication.policy.checks import budget, conversation_cache, values
-from replication.policy.checks.conversation import Conversation
-from replication.policy.checks.origin import OriginCheck
+from replication.policy.checks import budget
+from replication.policy.checks.origin import conversation_cache, values
+from replication.policy.checks.origin.check import OriginCheck
+from replication.policy.checks.origin.conversation import Conversation
 from replication.policy.engine import EncodedCall, PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
@@ -295,7 +296,8 @@ def test_rules_that_are_long_together_are_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    "table", ['[[check]]\nname = "own"\nentry = "tests.support.scripted_policy:check"', '[judge]\nmodel = "openai:a"']
+    "table",
+    ['[[check]]\nname = "own"\nentry = "tests.support.policy.scripted_policy:check"', '[judge]\nmodel = "openai:a"'],
 )
 def test_policy_with_custom_code_or_a_judge_is_not_loaded_into_the_node(tmp_path: Path, table: str) -> None:
     (tmp_path / "policy.toml").write_text(table)
@@ -308,7 +310,7 @@ def test_worker_leaves_memory_to_the_node_only_if_the_node_evaluates_calls(direc
         await process.start()
         await process.end()
 
-    asyncio.run(start(PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:decide")))
+    asyncio.run(start(PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")))
     with pytest.raises(PolicyError):
         asyncio.run(start(SETTINGS))
 

@@ -268,7 +268,7 @@ def test_policy_queue_answers_each_input_once_in_order() -> None:
 
 def test_policy_that_loads_into_more_than_its_memory_is_rejected(tmp_path: Path) -> None:
     async def start() -> None:
-        settings = PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:decide")
+        settings = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
         process = PolicyProcess(settings, tmp_path, memory_bytes=16 * 2**20)
         await process.start()
         await process.end()

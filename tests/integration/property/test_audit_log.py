@@ -14,24 +14,28 @@ from typing import Any
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from tests.support.approvers import Phone
-from tests.support.checkpoints import catch_up, installed, new_store, prepare
-from tests.support.ledger_builder import LedgerBuilder
-from tests.support.limits import agreed, charge, charge_command, review_of
+from tests.support.protocol.approvers import Phone
+from tests.support.protocol.checkpoints import catch_up, installed, new_store, prepare
+from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.limits import agreed, charge, charge_command, review_of
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
 from replication._util.limits import format_proposal_id
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.crypto.keys import Signer
-from replication.ledger.application import VotingApplication
-from replication.ledger.state import DAY_MS, OpenProposal, State
-from replication.ledger.validate import check_command
-from replication.ordering.application import Body, CommandError
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
-from replication.schema.permits import PermitRequest
-from replication.schema.records import (
+from replication.node.storage.checkpoints import prune
+from replication.node.storage.database import Store
+from replication.node.storage.proofs import export_lines
+from replication.node.storage.scrubber import scrub
+from replication.protocol.crypto.keys import Signer
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.state import DAY_MS, OpenProposal, State
+from replication.protocol.ledger.validate import check_command
+from replication.protocol.ordering.application import Body, CommandError
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
+from replication.protocol.schema.permits import PermitRequest
+from replication.protocol.schema.records import (
     AddDevice,
     Approval,
     ApprovedChange,
@@ -52,11 +56,7 @@ from replication.schema.records import (
     VerdictRoot,
     Vote,
 )
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.checkpoints import prune
-from replication.storage.database import Store
-from replication.storage.proofs import export_lines
-from replication.storage.scrubber import scrub
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export
 
 FEW = settings(max_examples=min(40, settings().max_examples))
@@ -349,7 +349,7 @@ def test_state_restored_from_snapshot_equals_state_of_running_node(
     blocks_apart: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Startup rebuilds open proposals by applying their audit entries again, possibly in a later epoch."""
-    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", blocks_apart)
+    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", blocks_apart)
     compared = {field.name for field in fields(State)} - {"block", "history", "status_list", "open"}
 
     def comparable(running: State) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from itertools import cycle
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from replication.ordering.block_sync import MAX_TIMEOUT_MS, ONLY_SOURCE_TIMEOUT_MS, BlockSync
+from replication.protocol.ordering.block_sync import MAX_TIMEOUT_MS, ONLY_SOURCE_TIMEOUT_MS, BlockSync
 
 HEARTBEAT_MS = 200
 

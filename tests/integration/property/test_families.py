@@ -13,16 +13,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from tests.support.bad_names import BAD_FAMILIES
-from tests.support.ledger_builder import LedgerBuilder
-from tests.support.recorder import Recorder
+from tests.support.protocol.bad_names import BAD_FAMILIES
+from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.recorder import Recorder
 
 from agent_consensus.formats.names import covers, decode_name, descendant, encode_name, is_agent, is_family, lineage
 from replication.errors import VerificationError
-from replication.ledger import admission
-from replication.ordering.application import CommandError
+from replication.protocol.ledger import admission
+from replication.protocol.ordering.application import CommandError
+from replication.protocol.verify.tally import check_target
 from replication.verify import verify_certificate, verify_export
-from replication.verify.tally import check_target
 
 
 def test_agent_name_is_covered_by_its_ancestors_and_wildcard() -> None:

@@ -16,17 +16,17 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
-from tests.support.status_lists import build_status_list_files, write_status_list
+from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
+from tests.support.protocol.status_lists import build_status_list_files, write_status_list
 
 from replication._util.codec import encode
-from replication.gate.gate import Gate
-from replication.ledger.application import VotingApplication
-from replication.ledger.execution import execute
-from replication.ledger.state import OpenProposal, State
-from replication.ordering.application import Body
-from replication.schema.records import Proposal, SignedBallot
-from replication.storage.database import Store
+from replication.enforcer.gate.gate import Gate
+from replication.node.storage.database import Store
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.execution import execute
+from replication.protocol.ledger.state import OpenProposal, State
+from replication.protocol.ordering.application import Body
+from replication.protocol.schema.records import Proposal, SignedBallot
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -215,7 +215,7 @@ class Adversary:
 def test_hold_and_release_guarantees_survive_random_event_orders(
     snapshot_blocks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", snapshot_blocks)
+    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", snapshot_blocks)
     reached = Counter[str]()
     for seed in SEEDS:
         adversary = Adversary(1_000 * snapshot_blocks + seed, reached)

@@ -7,7 +7,7 @@ from hashlib import sha256
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.crypto import merkle
+from replication.protocol.crypto import merkle
 
 leaf_lists = st.lists(st.binary(max_size=40), min_size=1, max_size=70)
 

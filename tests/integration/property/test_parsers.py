@@ -14,16 +14,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 
 from replication._util.codec import encode_pretty
 from replication._util.names import is_voter_id
-from replication.crypto.keys import SigningKey
-from replication.crypto.pki import check_certificate, create_ca
-from replication.crypto.roles import CertificateError, Role, identity_from_uris, server_name
-from replication.schema.epochs import Voter, prove_possession
-from replication.schema.genesis import GenesisDocument, GenesisError, build_genesis, parse_genesis
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.pki import check_certificate, create_ca
+from replication.protocol.crypto.roles import CertificateError, Role, identity_from_uris, server_name
+from replication.protocol.schema.epochs import Voter, prove_possession
+from replication.protocol.schema.genesis import GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.voting_rules import ClusterRules
 
 NONCE = "00" * 32
 VOTER_IDS = st.text("aA14-_.", min_size=1, max_size=64).filter(is_voter_id)

@@ -26,15 +26,15 @@ from starlette.requests import Request as StarletteRequest
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 from tests.integration.cli.fake_cluster import FakeCluster
-from tests.support.html_page import Page
 from tests.support.real_cluster import until
-from tests.support.served_console import RunningConsole, Visitor, served_console, serving
+from tests.support.ui.html_page import Page
+from tests.support.ui.served_console import RunningConsole, Visitor, served_console, serving
 
 from replication._util import listener
 from replication._util.listener import is_listening
 from replication.admin.enrollment.addresses import pick_free_ports
+from replication.api.client import Client, ClientConfig
 from replication.cli.common.main import ExitCode, main
-from replication.client import Client, ClientConfig
 from replication.errors import OperatorError
 from replication.ui.console.app import MAX_PAGES_PER_USER, MAX_WAITING_PAGES
 from replication.ui.console.devices import ConsoleDirectory

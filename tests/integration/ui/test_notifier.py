@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from apprise.plugins import pagerduty
 from msgspec.structs import replace
-from tests.support.webhooks import Webhook, webhook
+from tests.support.ui.webhooks import Webhook, webhook
 
 from replication.api.messages import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
 from replication.errors import NotFoundError, OperatorError, UnavailableError, UsageError

@@ -7,16 +7,23 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.ocsf import validate_event
-from tests.support.recorder import make_genesis
+from tests.support.protocol.recorder import make_genesis
+from tests.support.ui.ocsf import validate_event
 
-from replication.activity.calls import Call, Outcome, VoterVerdict
-from replication.activity.decisions import VerifiedDecision
-from replication.activity.stream import Gap, Record, StreamCursor
 from replication.errors import UsageError
-from replication.schema.permits import VerdictValue
-from replication.schema.records import NO_EVIDENCE, Explanation, FindingRecord, PendingCall, Proposal, TallyCause
-from replication.schema.restrictions import Restriction
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import (
+    NO_EVIDENCE,
+    Explanation,
+    FindingRecord,
+    PendingCall,
+    Proposal,
+    TallyCause,
+)
+from replication.protocol.schema.restrictions import Restriction
+from replication.ui.activity.calls import Call, Outcome, VoterVerdict
+from replication.ui.activity.decisions import VerifiedDecision
+from replication.ui.activity.stream import Gap, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
 from replication.verify import CertificateReport
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.certificates import issue
+from tests.support.protocol.certificates import issue
 from tests.support.served_http import ServedHttp
 
 from replication._util import http
 from replication._util import listener as listening
 from replication._util.http import Message, Receive, Send, connection_of, serve_http
-from replication.crypto.pki import create_ca
-from replication.crypto.roles import Role
+from replication.protocol.crypto.pki import create_ca
+from replication.protocol.crypto.roles import Role
 
 MAX_CONNECTIONS = 16
 HELLO = b"GET /%s HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -26,7 +26,7 @@ from replication.api.messages import (
     VoterInfo,
     VoterState,
 )
-from replication.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
+from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

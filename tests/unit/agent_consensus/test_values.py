@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
-from tests.support.tool_arguments import (
+from tests.support.enforcer.tool_arguments import (
     DIFFERENT_VALUES,
     LARGE_VALUES,
     OPAQUE_VALUES,

@@ -13,13 +13,13 @@ import pytest
 from google.protobuf.message import Message
 from msgspec import Struct
 from msgspec.structs import fields
-from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
+from tests.support.protocol.bad_names import BAD_ACTIONS, BAD_TARGETS
 
 from replication.api import messages
 from replication.api.convert import FieldError, checked, from_message, plain, to_message
 from replication.api.methods import CALLS
-from replication.crypto.roles import Role
-from replication.schema.records import TallyCause
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.records import TallyCause
 from replication.v1 import common_pb2, permit_pb2, voting_pb2
 
 STRUCT_CLASSES = sorted(

@@ -12,12 +12,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.support.checkpoints import archive_all
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.checkpoints import archive_all
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode
 from replication._util.limits import format_proposal_id
-from replication.activity import decisions
 from replication.api import convert
 from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
 from replication.cli.audit.archive_files import archives_in, expand
@@ -25,14 +24,15 @@ from replication.cli.audit.archived_proposal import ArchivedProposal
 from replication.cli.audit.audit_sources import load_from_exports
 from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
-from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.node.rpc import responses
-from replication.schema.epochs import Add, Remove
-from replication.storage.archives import archive_name
+from replication.node.storage.archives import archive_name
+from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.schema.epochs import Add, Remove
+from replication.protocol.verify.export import Export
+from replication.ui.activity import decisions
 from replication.ui.ocsf import ocsf_event
 from replication.v1 import voting_pb2
 from replication.verify import EpochChain, verify_certificate
-from replication.verify.export import Export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

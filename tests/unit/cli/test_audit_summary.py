@@ -7,15 +7,15 @@ from itertools import product
 from typing import Any
 
 import pytest
-from tests.support.ledger_builder import START_MS, LedgerBuilder
-from tests.support.recorder import Recorder, make_genesis, sample_recorder
+from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
+from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit.audit_summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.errors import ResponseError, VerificationError
-from replication.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
-from replication.schema.records import AuditEventType, CountedVote, Entry, Revoke, Tally, TallyCause
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
+from replication.protocol.schema.records import AuditEventType, CountedVote, Entry, Revoke, Tally, TallyCause
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.entries import ExportedEntries, read_entry
 from replication.verify import verify_export
 

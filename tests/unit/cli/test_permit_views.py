@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, cast
 
 import pytest
-from tests.support.ledger_builder import START_MS, LedgerBuilder
+from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 
-from replication.activity.outcomes import Call, Outcome
 from replication.cli.common.permit_views import audit_report
-from replication.verify.permits import PermitAudit
+from replication.protocol.verify.permits import PermitAudit
+from replication.ui.activity.outcomes import Call, Outcome
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -9,7 +9,7 @@ from fractions import Fraction
 from typing import Any
 
 import pytest
-from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
+from tests.support.protocol.bad_names import BAD_ACTIONS, BAD_TARGETS
 from tests.support.voting_sessions import require_proposal
 
 from replication.consensus import ConsensusConfig, ConsensusProtocol, ProposalStatus, VoteValue

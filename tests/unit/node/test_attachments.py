@@ -8,16 +8,17 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.small_world import SmallWorld
+from tests.support.node.small_world import SmallWorld
 
 from acp_harness.simulation.scenario import Faulty
 from replication._util.codec import encode
 from replication.errors import PeerError
-from replication.ledger.results import Outcome
-from replication.ledger.state import DAY_MS
-from replication.ordering.limits import MAX_BLOCK_BYTES
-from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
-from replication.schema.records import (
+from replication.node.storage.retention import FIRST_PASS_MS
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.state import DAY_MS
+from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
+from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
+from replication.protocol.schema.records import (
     Disclosure,
     Prepare,
     Proposal,
@@ -26,7 +27,6 @@ from replication.schema.records import (
     Signed,
     SignedBatch,
 )
-from replication.storage.retention import FIRST_PASS_MS
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import enrolled
-from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.approvers import enrolled
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from replication._util.codec import encode
 from replication.admin.enrollment.addresses import ClusterPlanError
@@ -18,10 +18,10 @@ from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.verdict_memory import MAX_VERDICTS, VerdictMemory
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.epochs import Replace, Voter, prove_possession
-from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
-from replication.schema.records import Proposal
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Replace, Voter, prove_possession
+from replication.protocol.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.voting_rules import ClusterRules
 
 ALLOW, DENY, REVIEW, ERROR = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR
 
@@ -67,7 +67,7 @@ class Node:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
     return Node()
 
 

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 from msgspec import Raw, json
-from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
+from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
-from replication.ledger.validate import check_proposal
 from replication.node.core.dry_run import audit_log_usage, refusals
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import Proposal
-from replication.schema.restrictions import Restriction
+from replication.protocol.ledger.validate import check_proposal
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

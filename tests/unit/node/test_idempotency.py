@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from replication.node.rpc.client_service import IdempotencyCache
-from replication.node.rpc.status import RequestRejectedError
 from replication.node.runtime import quotas
+from replication.node.runtime.status import RequestRejectedError
 
 
 class Work:

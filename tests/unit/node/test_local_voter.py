@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
+from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
-from replication.ledger.admission import read_command
-from replication.ledger.validate import MAX_PROPOSAL_AGE_MS
 from replication.node.core.local_voter import PURGE_INTERVAL_MS, LocalVoter, VoteState
-from replication.ordering.limits import MAX_COMMAND_BYTES
-from replication.schema.epochs import Remove, Replace, prove_possession
-from replication.schema.records import SignedBallot
+from replication.protocol.ledger.admission import read_command
+from replication.protocol.ledger.validate import MAX_PROPOSAL_AGE_MS
+from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
+from replication.protocol.schema.epochs import Remove, Replace, prove_possession
+from replication.protocol.schema.records import SignedBallot
 
 
 @pytest.mark.usefixtures("fast_signatures")

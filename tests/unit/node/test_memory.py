@@ -8,23 +8,23 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.ledger_builder import LedgerBuilder
-from tests.support.permits import request_for
+from tests.support.enforcer.permits import request_for
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS
 from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
-from replication.node.core.denials import DenialMemory
 from replication.node.core.quarantine import QuarantinePolicy
-from replication.node.rpc.transcript_intake import TranscriptIntake
+from replication.node.permits.core.denials import DenialMemory
+from replication.node.permits.permit_quotas import RequestPool
+from replication.node.permits.transcript_intake import TranscriptIntake
 from replication.node.setup.config import NodeConfig, PermitSettings
 from replication.node.setup.memory import CONNECTION_BYTES, NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
-from replication.node.verdicts.permit_quotas import RequestPool
+from replication.node.storage.database import Write
+from replication.node.storage.volume import headroom_bytes
 from replication.policy.file.loading import parse_policy
-from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import Write
-from replication.storage.volume import headroom_bytes
+from replication.protocol.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.v1.permit_pb2 import TranscriptPart
 
 MIB = 2**20

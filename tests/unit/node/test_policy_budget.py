@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replication.node.runtime.policy_budget import CONTENTION_SECONDS, PolicyBudget
-from replication.storage.verdict_index import PROBES
+from replication.protocol.schema.permits import PROBES
 
 SECONDS = 3600
 CHEAP_SECONDS = 0.001

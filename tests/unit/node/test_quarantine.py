@@ -10,29 +10,29 @@ from typing import Any
 
 import pytest
 from msgspec import Raw, structs
-from tests.support.approvers import enrolled
-from tests.support.ledger_builder import LedgerBuilder, real_key
-from tests.support.small_world import SmallWorld
+from tests.support.node.small_world import SmallWorld
+from tests.support.protocol.approvers import enrolled
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
-from replication.ledger.execution import Execution
-from replication.ledger.state import is_withdrawn
 from replication.node.core import Core
 from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall, CountRule
 from replication.node.core.local_voter import LocalVoter
-from replication.node.core.permit_evaluator import PermitEvaluator
 from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
+from replication.node.permits.core.permit_evaluator import PermitEvaluator
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
-from replication.schema.epochs import RepairClock
-from replication.schema.permits import PermitRequest, VerdictValue
-from replication.schema.records import ATTACK_MARK, Close, Proposal
-from replication.schema.restrictions import Restriction
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.state import is_withdrawn
+from replication.protocol.schema.epochs import RepairClock
+from replication.protocol.schema.permits import PermitRequest, VerdictValue
+from replication.protocol.schema.records import ATTACK_MARK, Close, Proposal
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.voting_rules import ClusterRules
 
 WINDOW_MS = 600_000
 REVIEW_ALL = Restriction(review=("*",))
@@ -110,7 +110,7 @@ class Voter:
 
 @pytest.fixture(autouse=True)
 def _no_ca(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
 
 
 @pytest.fixture

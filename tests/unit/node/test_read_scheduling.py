@@ -18,7 +18,7 @@ from replication.node.runtime import quotas
 from replication.node.runtime.driver import Driver, NodeStoppingError
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.quotas import CALLER, Account, ReadScheduler
-from replication.storage.database import Store
+from replication.node.storage.database import Store
 
 STORE = cast("Store", None)
 

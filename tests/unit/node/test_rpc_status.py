@@ -17,9 +17,8 @@ from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no t
 
 from replication import node
 from replication._util.limits import ERROR_DOMAIN
-from replication.client.config import Endpoint
-from replication.client.errors import translate
-from replication.crypto.roles import CertificateExpiredError
+from replication.api.client.config import Endpoint
+from replication.api.client.errors import translate
 from replication.errors import (
     CallerError,
     InvariantError,
@@ -29,9 +28,9 @@ from replication.errors import (
     StorageError,
     UnknownProposalError,
 )
-from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
-from replication.node.rpc.status import (
+from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
+from replication.node.runtime.status import (
     STATUS_BY_REASON,
     Failure,
     RequestRejectedError,
@@ -41,8 +40,9 @@ from replication.node.rpc.status import (
     reason_for_field,
     rich_status,
 )
-from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
-from replication.storage.database import StoreDamagedError
+from replication.node.storage.database import StoreDamagedError
+from replication.protocol.crypto.roles import CertificateExpiredError
+from replication.protocol.ledger.results import Reason
 
 Status = grpc.StatusCode
 

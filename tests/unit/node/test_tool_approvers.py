@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import enrolled
-from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.approvers import enrolled
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import ApprovalRules
@@ -17,10 +17,10 @@ from replication.policy.approvers import approver_policy_of, groups_for, require
 from replication.policy.engine import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
-from replication.schema.connections import CONNECT
-from replication.schema.grants import GrantScope
-from replication.schema.records import PendingCall
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.grants import GrantScope
+from replication.protocol.schema.records import PendingCall
+from replication.protocol.schema.voting_rules import ClusterRules
 
 GROUPS = {"oncall": "@olga @omar", "leads": "@lea @leo @lou", "finance": "@fay @finn", "solo": "@lea m1"}
 FILES = {
@@ -47,7 +47,7 @@ def policy() -> ApproverPolicy | None:
 
 @pytest.fixture
 def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
     groups = {group: frozenset(members.split()) for group, members in GROUPS.items()}
     return LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(groups=groups)), key=real_key)
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.support.conversations import Entries, ran, transcript_of, user
-from tests.support.evaluations import encoded_call, evaluate_now
-from tests.support.sample_secrets import TOKEN, shows_secret
+from tests.support.policy.conversations import Entries, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call, evaluate_now
+from tests.support.protocol.sample_secrets import TOKEN, shows_secret
 
 from replication._util.codec import encode
-from replication.policy.checks.causes import MAX_CAUSES
-from replication.policy.checks.passages import MAX_PASSAGES_BYTES
+from replication.policy.checks.origin.causes import MAX_CAUSES
+from replication.policy.checks.origin.passages import MAX_PASSAGES_BYTES
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.schema.records import Cause
+from replication.protocol.schema.records import Cause
 from replication.ui.text.findings import describe_finding
 
 FILE = """

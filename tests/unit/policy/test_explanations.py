@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from replication._util.codec import MalformedError, decode, encode
 from replication.policy.checks.explanations import explain, reason_for
 from replication.policy.checks.findings import Finding
-from replication.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation
+from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation
 from replication.ui.text.findings import describe_finding, render_findings
 
 DECOY = Finding("shell", "changes the system", argument="command", source="the result of search")

@@ -7,7 +7,7 @@ import pytest
 from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyError
 from replication.policy.file.loading import parse_policy
-from replication.schema.connections import CONNECT, Destination
+from replication.protocol.schema.connections import CONNECT, Destination
 from replication.ui.text.calls import Call, call_lines, call_parts, render_call
 from replication.ui.text.describe import describe_call
 

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.conversations import TRUSTING, Entries, ran, transcript_of, user
-from tests.support.evaluations import encoded_call, evaluate_now
-from tests.support.sample_secrets import KEY, TOKEN, shows_secret
+from tests.support.policy.conversations import TRUSTING, Entries, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call, evaluate_now
+from tests.support.protocol.sample_secrets import KEY, TOKEN, shows_secret
 
 from replication._util.codec import decode, encode
 from replication.policy.checks.explanations import explain
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.passages import MAX_PASSAGES, MAX_PASSAGES_BYTES
+from replication.policy.checks.origin.passages import MAX_PASSAGES, MAX_PASSAGES_BYTES
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.schema.records import Explanation, Passage
-from replication.schema.secrets import find_secrets, secrets_within
+from replication.protocol.schema.records import Explanation, Passage
+from replication.protocol.schema.secrets import find_secrets, secrets_within
 
 POLICY = FilePolicy(
     parse_policy({"p.toml": TRUSTING + "[tools]\nread.reads = true\npay.content = []\npay.deny = 'has(args.x)'"})

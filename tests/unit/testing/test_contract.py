@@ -1,6 +1,6 @@
 """What an application observes of a cluster.
 
-These tests run against `InProcessClient` here, and against four real nodes in `tests/system/test_contract.py`.
+These tests run against `InProcessClient` here, and against four real nodes in `tests/system/enforcer/test_contract.py`.
 """
 
 from __future__ import annotations

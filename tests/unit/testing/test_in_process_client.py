@@ -16,9 +16,9 @@ from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, PENDING, 
 
 from agent_consensus import Gate, PermitClient, protect
 from replication._util.times import clock_offset
+from replication.enforcer.permits import enforcer
 from replication.errors import CallerError, OperatorError, PermitDeniedError, PermitUnavailableError
-from replication.permits import enforcer
-from replication.schema.permits import PermitRequest, mask_request
+from replication.protocol.schema.permits import PermitRequest, mask_request
 from replication.testing import InProcessClient
 
 application_client = PermitClient("unix:/nonexistent")

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.unit.admin.test_doctor import NODES, observations, only_finding, status, statuses_with
 from tests.unit.ui.test_notification_messages import OPEN
 
 from replication.admin.doctor.checks import diagnose
+from replication.api.client import AsyncClient
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,
@@ -23,9 +24,8 @@ from replication.api.messages import (
     PinnedKey,
     VoteValue,
 )
-from replication.client import AsyncClient
 from replication.errors import NotFoundError, UnavailableError
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.status import describe_awaited_approvals
 
 

@@ -8,13 +8,13 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.support.recorder import make_genesis
+from tests.support.protocol.recorder import make_genesis
 from tests.unit.ui.test_health import VOTERS, statuses
 
-from replication.activity.calls import Call, Outcome, VoterVerdict
 from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, Finding, Severity, check_expiry
 from replication.api.messages import Agreement, AgreementRow, Membership, VoterInfo
-from replication.schema.permits import VerdictValue
+from replication.protocol.schema.permits import VerdictValue
+from replication.ui.activity.calls import Call, Outcome, VoterVerdict
 from replication.ui.console import checkup
 from replication.ui.console.health import assess
 from replication.ui.console.pages.activity import call_row, parse_query

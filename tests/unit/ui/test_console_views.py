@@ -22,8 +22,8 @@ from replication.api.messages import (
     VoteValue,
 )
 from replication.consensus.approval import ApprovalRules
-from replication.schema.records import TallyCause
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.text.status import execution_status, outcome_at_deadline, result_label

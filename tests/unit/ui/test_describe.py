@@ -9,8 +9,8 @@ import pytest
 
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.schema.epochs import Remove, Replace, UpdateRules, Voter
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Remove, Replace, UpdateRules, Voter
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import describe, describe_change
 
 GROUPS = {"oncall": frozenset({"@anna", "@ben"}), "east": frozenset({"node-1"})}

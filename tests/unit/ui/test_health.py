@@ -20,7 +20,7 @@ from replication.api.messages import (
     Refusal,
     VoterState,
 )
-from replication.schema.records import VerdictCode
+from replication.protocol.schema.records import VerdictCode
 from replication.ui.console.health import Condition, assess
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.html_page import Page
+from tests.support.ui.html_page import Page
 
 from acp_harness.faults.report import bullets, facts, table, verdict
 from agent_consensus.formats.escape import printable

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from tests.support.findings import FINDING
+from tests.support.policy.findings import FINDING
 
 from replication.api.messages import (
     Decision,
@@ -23,8 +23,8 @@ from replication.api.messages import (
     VoterInfo,
     VoteValue,
 )
-from replication.schema.records import FindingRecord
-from replication.schema.restrictions import Restriction
+from replication.protocol.schema.records import FindingRecord
+from replication.protocol.schema.restrictions import Restriction
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     EventType,

@@ -11,11 +11,11 @@ from urllib.parse import urlencode
 import pytest
 from msgspec import structs
 from starlette.exceptions import HTTPException
-from tests.support.approvers import Phone
+from tests.support.protocol.approvers import Phone
 
 from replication._util.codec import encode
 from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo
-from replication.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
+from replication.protocol.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
 from replication.ui.console.ballots import are_identical
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from tests.support.findings import FINDING
+from tests.support.policy.findings import FINDING
 
 from replication.api.messages import VerdictInfo
-from replication.schema.records import Explanation, FindingRecord, Passage, PassagePart
+from replication.protocol.schema.records import Explanation, FindingRecord, Passage, PassagePart
 from replication.ui.text.passages import MAX_LINES, passage_lines, passage_runs, prose
 from replication.ui.text.review import ReviewKind, collect_grounds
 

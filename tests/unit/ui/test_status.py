@@ -19,7 +19,7 @@ from replication.api.messages import (
     VoterInfo,
     VoteValue,
 )
-from replication.schema.records import TallyCause
+from replication.protocol.schema.records import TallyCause
 from replication.ui.text.status import (
     ago,
     duration,

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
-from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from replication.api.messages import (
     ApprovalInfo,
@@ -24,11 +24,11 @@ from replication.api.messages import (
 )
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
-from replication.ledger import quotas
 from replication.node.rpc import responses
 from replication.node.rpc.responses import open_proposals
-from replication.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ledger import quotas
+from replication.protocol.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.pages.agents import _propose
 from replication.ui.console.pages.stop import _choose
 from replication.ui.console.stops import blocking_hold, load_stop, stop_to_join, stops_to_approve
@@ -40,7 +40,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
     return LedgerBuilder(rules=ClusterRules(), key=real_key)
 
 
@@ -108,7 +108,7 @@ def test_close_of_a_stop_is_refused_by_ledger_and_verifier(builder: LedgerBuilde
     assert outcome.reason == "NOT_PROPOSER"
     verify_export(builder.export(), builder.genesis)
     with pytest.MonkeyPatch.context() as faulty:
-        faulty.setattr("replication.schema.records.STOP_PREFIX", "other")
+        faulty.setattr("replication.protocol.schema.records.STOP_PREFIX", "other")
         builder.block(builder.close(stop))
     with pytest.raises(VerificationError):
         verify_export(builder.export(), builder.genesis)

@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key, sample_ledger
 
 from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
 from replication._util.codec import (
@@ -26,9 +26,9 @@ from replication._util.codec import (
     from_builtins,
     type_tag,
 )
-from replication.ordering.messages import Message
-from replication.schema.records import Block, Entry, Signed, Vote
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ordering.messages import Message
+from replication.protocol.schema.records import Block, Entry, Signed, Vote
+from replication.protocol.schema.voting_rules import ClusterRules
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "records.json"
 
@@ -41,7 +41,7 @@ def builder() -> LedgerBuilder:
 
 @pytest.fixture(autouse=True)
 def _skip_ca_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
 
 
 def test_encoded_records_conform_to_rfc_8785() -> None:

@@ -37,17 +37,17 @@ from acp_harness.simulation.deployment.cluster import (
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode
-from replication.crypto.roles import Role
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.approvals import Review
+from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.sidecar.follower import Follower
 from replication.errors import PermitError, RemoteError
-from replication.gate.gate import Gate
-from replication.ledger.state import State
-from replication.permits.approvals import Review
-from replication.permits.enforcer import PermitEnforcer
-from replication.schema.permits import Permit, approved_arguments, select_excerpts
-from replication.schema.records import ChargedCall, TallyCause
-from replication.schema.secrets import find_secrets
-from replication.sidecar.follower import Follower
-from replication.verify.certificate import verify_certificate
+from replication.protocol.crypto.roles import Role
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.permits import Permit, approved_arguments, select_excerpts
+from replication.protocol.schema.records import ChargedCall, TallyCause
+from replication.protocol.schema.secrets import find_secrets
+from replication.protocol.verify.certificate import verify_certificate
 
 INVENTED_TOOL: Final = "invented"
 """The tool of the calls that a faulty voter makes up."""

@@ -41,23 +41,23 @@ from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
 from replication.api import messages
+from replication.api.client import ClientConfig, Endpoint
+from replication.api.client.transport import Transport
 from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Call
-from replication.client import ClientConfig, Endpoint
-from replication.client.transport import Transport
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.crypto.keys import SigningKey
-from replication.crypto.roles import Role
 from replication.errors import InternalServerError, PermitError, RemoteError, ReplicationError
-from replication.ledger.admission import split_evidence
-from replication.ledger.calls import proposal_for
 from replication.node.runtime import quotas
-from replication.schema.epochs import UpdateRules
-from replication.schema.grants import MAX_GRANT_MS, Grant
-from replication.schema.permits import Permit, PermitRequest
-from replication.schema.records import Close, Disclosure, Proposal, Receipt, Signed
-from replication.schema.restrictions import Restriction
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.roles import Role
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.calls import proposal_for
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.grants import MAX_GRANT_MS, Grant
+from replication.protocol.schema.permits import Permit, PermitRequest
+from replication.protocol.schema.records import Close, Disclosure, Proposal, Receipt, Signed
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.verify.status_list import HEAD_FILE
 from replication.v1.permit_pb2 import RequestPermitsRequest
-from replication.verify.status_list import HEAD_FILE
 
 ACCOMPLICE: Final = "accomplice"
 """The agent that attackers try to protect from holds."""

@@ -27,26 +27,28 @@ from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.provision import configure, provision_cluster
+from replication.api.client import AsyncClient, ClientConfig
+from replication.api.client.config import resolve
 from replication.api.messages import ProposalInfo, ReloadPolicyRequest, StatementInfo
 from replication.cli.common.main import main
-from replication.client import AsyncClient, ClientConfig
-from replication.client.config import resolve
 from replication.consensus.approval import APPROVER, GOVERNANCE, ApprovalRules
-from replication.crypto.keys import SigningKey
-from replication.crypto.roles import Identity, Role
 from replication.errors import RemoteError, StorageError
-from replication.ledger.execution import Execution
-from replication.ledger.state import State
 from replication.node.metrics.probes import StartupProbes
 from replication.node.runtime.driver import Driver
 from replication.node.server import Node, open_store
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
+from replication.node.storage.database import Store, Write
+from replication.node.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
 from replication.policy.engine import PolicyInput, ToolCallInput
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import (
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import (
     Approval,
     Device,
     DeviceSigned,
@@ -56,9 +58,7 @@ from replication.schema.records import (
     RequestStop,
     RevokeGrant,
 )
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import Store, Write
-from replication.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
+from replication.protocol.schema.voting_rules import ClusterRules
 
 VOTERS: Final = ("node-1", "node-2", "node-3", "node-4")
 APPROVERS: Final = ("anna", "bob")

@@ -13,8 +13,8 @@ from acp_harness.simulation.deployment.agents import Agents, Sidecar
 from acp_harness.simulation.deployment.cluster import SENDING_TOOL, Cluster
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
+from replication.enforcer.permits.store import Scope
 from replication.errors import PermitError
-from replication.permits.store import Scope
 
 AGENT: Final = "chat"
 ROUNDS: Final = 6

@@ -12,14 +12,14 @@ from unittest.mock import patch
 from acp_harness.simulation.deployment.agents import Agents
 from acp_harness.simulation.deployment.cluster import LISTED_DESTINATION, Cluster
 from acp_harness.simulation.deployment.process import current_process
-from replication.client import AsyncClient
+from replication.api.client import AsyncClient
+from replication.enforcer.permits.connections import ConnectionPermits
 from replication.errors import PermitError
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator
-from replication.permits.connections import ConnectionPermits
-from replication.schema.connections import CONNECT, DESTINATION, Destination
-from replication.schema.grants import Grant, value_text
-from replication.schema.permits import VerdictValue
-from replication.schema.records import RequestGrant, RevokeGrant
+from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator
+from replication.protocol.schema.connections import CONNECT, DESTINATION, Destination
+from replication.protocol.schema.grants import Grant, value_text
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import RequestGrant, RevokeGrant
 
 UNLISTED: Final = "unlisted.example:443"
 PRIVATE: Final = "10.0.0.1:443"

@@ -21,13 +21,13 @@ from acp_harness.simulation.deployment.cluster import OTHER_SENDING_TOOL, SENDIN
 from acp_harness.simulation.deployment.process import current_process
 from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
-from replication.client import AsyncClient
+from replication.api.client import AsyncClient
 from replication.errors import RemoteError
-from replication.ledger.state import State
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator
-from replication.schema.grants import Grant
-from replication.schema.permits import VerdictValue
-from replication.schema.records import RequestGrant, RevokeGrant
+from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import RequestGrant, RevokeGrant
 
 RECIPIENT: Final = "partner@example.com"
 LONG_SECONDS: Final = 30 * 86_400

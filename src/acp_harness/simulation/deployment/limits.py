@@ -21,15 +21,15 @@ from acp_harness.simulation.deployment.cluster import CREDITS, LIMITS, POLICY, R
 from acp_harness.simulation.deployment.process import current_process
 from acp_harness.simulation.limit_invariant import AMOUNTS, LIMITED_AGENT, LimitInvariant, SumLimit
 from replication._util.times import host_time_ms
-from replication.client import AsyncClient
+from replication.api.client import AsyncClient
 from replication.errors import ReplicationError
-from replication.ledger.calls import charge_request_for, proposal_for
-from replication.ledger.state import State
-from replication.node.core.limits import Limits
-from replication.node.rpc.approval_service import ApprovalService
-from replication.schema.epochs import UpdateRules
-from replication.schema.permits import Permit, SignedVerdicts, VerdictValue
-from replication.schema.records import Charge
+from replication.node.permits.approval_service import ApprovalService
+from replication.node.permits.core.limits import Limits
+from replication.protocol.ledger.calls import charge_request_for, proposal_for
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.permits import Permit, SignedVerdicts, VerdictValue
+from replication.protocol.schema.records import Charge
 
 INVENTED: Final = Charge("f" * 32, window_ms=1000, amount="1", max="1000")
 """A charge to a limit that no correct voter has."""

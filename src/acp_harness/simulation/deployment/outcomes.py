@@ -36,14 +36,14 @@ from acp_harness.simulation.deployment.cluster import (
 )
 from agent_consensus.results import AgentStatus
 from replication.admin.doctor.checks import Finding, Severity
+from replication.api.client import AsyncClient
 from replication.api.messages import CallKey, FindCallsRequest
-from replication.client import AsyncClient
-from replication.crypto.roles import Role
+from replication.enforcer.gate.gate import GateResult
 from replication.errors import ConflictError, ReplicationError
-from replication.gate.gate import GateResult
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import DEVICE_REQUEST_TTL_MS, RequestStop
-from replication.storage.archives import DEFAULT_DIRECTORY, find_gaps, list_archives
+from replication.node.storage.archives import DEFAULT_DIRECTORY, find_gaps, list_archives
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import DEVICE_REQUEST_TTL_MS, RequestStop
 from replication.verify import verify_export
 
 DEADLINE_SECONDS: Final = 60

@@ -27,13 +27,13 @@ from acp_harness.simulation.deployment.substitutes import substituted
 from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.world import SimulationResult
 from replication.admin.doctor.doctor_permits import FULL_RATIO
-from replication.crypto.roles import Role
 from replication.errors import ReplicationError
 from replication.node.core.dry_run import audit_log_usage
-from replication.schema.epochs import RepairClock
-from replication.schema.voting_rules import ClusterRules
-from replication.storage import checkpoints
-from replication.storage.database import Store
+from replication.node.storage import checkpoints
+from replication.node.storage.database import Store
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.epochs import RepairClock
+from replication.protocol.schema.voting_rules import ClusterRules
 
 WORK_SECONDS: Final = 8
 """The time over which one round of tool calls is spread."""

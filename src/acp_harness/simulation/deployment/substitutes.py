@@ -29,19 +29,19 @@ from acp_harness.simulation.deployment.rpc import Channel, RpcNetwork, Server
 from acp_harness.simulation.deployment.volume import DiskUsage, SimulatedVolume
 from acp_harness.simulation.engine import Engine
 from replication.admin.enrollment import enroll
-from replication.client import AsyncClient, Client, ClientConfig
-from replication.crypto import pki
-from replication.gate import gate
+from replication.api.client import AsyncClient, Client, ClientConfig
+from replication.enforcer.gate import gate
 from replication.node import server
 from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import log_keeper, quotas
+from replication.node.storage import archive_directory
 from replication.policy import worker
 from replication.policy.engine import WorkerInput, decoded, load_python_policy
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
 from replication.policy.worker_main import Loaded, PolicySource
-from replication.storage import archive_directory
+from replication.protocol.crypto import pki
 
 _Substitute = tuple[object, str, Any]
 

@@ -18,6 +18,8 @@ from typing import Final
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.admin.doctor.groups import blocked_groups
+from replication.api.client.config import ClientConfig, followed_files
+from replication.api.client.status import ClusterOverview, merge
 from replication.api.messages import (
     ApproverInfo,
     ClusterStatus,
@@ -28,13 +30,11 @@ from replication.api.messages import (
     shadow_agents,
 )
 from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
-from replication.client.config import ClientConfig, followed_files
-from replication.client.status import ClusterOverview, merge
 from replication.consensus.rules import max_byzantine_faults
-from replication.crypto.pki import expiry, lifetime
-from replication.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
-from replication.schema.epochs import Epoch
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.crypto.pki import expiry, lifetime
+from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.voting_rules import ClusterRules
 
 MAX_CLOCK_SKEW_MS: Final = 1_000
 """The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""

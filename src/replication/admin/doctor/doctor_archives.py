@@ -11,7 +11,7 @@ from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import ArchiveHealth
-from replication.storage.archives import parse_archives
+from replication.node.storage.archives import parse_archives
 
 WARNING_DAYS: Final = 31
 """The time before an archive directory is full at which the doctor warns."""

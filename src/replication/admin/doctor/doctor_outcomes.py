@@ -11,11 +11,11 @@ from typing import Final
 
 from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.api.messages import ClusterStatus, Refusal
+from replication.enforcer.gate.cache import StatusListUnusableError, ahead_error
 from replication.errors import ReplicationError
-from replication.gate.cache import StatusListUnusableError, ahead_error
-from replication.ledger.results import Reason
 from replication.node.core.dry_run import Operation
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.ledger.results import Reason
+from replication.protocol.schema.voting_rules import ClusterRules
 
 ARCHIVE_ADVICE: Final = (
     "Fix any problem with the nodes' archive directories, and wait for the next checkpoint. If the problem returns, "

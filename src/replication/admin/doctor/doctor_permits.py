@@ -15,10 +15,10 @@ from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
-from replication.node.core.permit_evaluator import Problem
-from replication.node.verdicts.verdict_keeper import REPLACED_FILE
-from replication.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
-from replication.schema.records import VerdictCode
+from replication.node.permits.core.permit_evaluator import Problem
+from replication.node.permits.verdicts.verdict_keeper import REPLACED_FILE
+from replication.protocol.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
+from replication.protocol.schema.records import VerdictCode
 
 FULL_RATIO: Final = 0.8
 """The use of a quota at which the doctor reports a warning. The chart's `files/alerts.yaml` uses the same limit."""

@@ -13,12 +13,12 @@ from replication._util.plural import pluralize
 from replication.api.messages import ApproverInfo, ApproverPolicy, DeviceInfo, ProposalInfo
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.rules import max_byzantine_faults
-from replication.ledger.devices import listed_device
-from replication.schema.epochs import Add, ChangeError, Epoch, Remove, UpdateRules, apply_change
-from replication.schema.records import EnrollApprover, RemoveApprover
-from replication.schema.status_list import count_trust_domains
-from replication.schema.voting_rules import ClusterRules, ruled_as
-from replication.verify import EpochChain
+from replication.protocol.ledger.devices import listed_device
+from replication.protocol.schema.epochs import Add, ChangeError, Epoch, Remove, UpdateRules, apply_change
+from replication.protocol.schema.records import EnrollApprover, RemoveApprover
+from replication.protocol.schema.status_list import count_trust_domains
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.verify.epochs import EpochChain
 
 _ENROLL: Final = "List approvers in the group as @NAME in the voting rules, and run acp admin approvers enroll."
 _DOMAINS: Final = " Each key file is one trust domain, and so are all devices of one console."

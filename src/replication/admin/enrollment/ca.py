@@ -36,7 +36,9 @@ from replication.admin.enrollment.join_request import EnrollmentError, Invitatio
 from replication.api.credentials import credential_paths, finish_installation, install_certificate, read_key_pair
 from replication.api.methods import OPERATORS
 from replication.api.renewal import Renewer, is_joined
-from replication.crypto.pki import (
+from replication.errors import prefix_errors
+from replication.node.setup.directory import NodeDirectory, read_revoked
+from replication.protocol.crypto.pki import (
     LEAF_DAYS,
     ca_for_key,
     certificate_to_pem,
@@ -53,11 +55,9 @@ from replication.crypto.pki import (
     sign_csr,
     validity_start,
 )
-from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
-from replication.errors import prefix_errors
-from replication.node.setup.directory import NodeDirectory, read_revoked
-from replication.schema.genesis import Genesis
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 

@@ -39,23 +39,23 @@ from replication.admin.enrollment.join_request import (
 )
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.api.credentials import credential_paths, install_certificate, read_key_pair
-from replication.crypto.keys import SigningKey
-from replication.crypto.pki import (
-    create_ca,
-    create_csr,
-)
-from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory
+from replication.node.storage.database import Store
 from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles, write_copy
-from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
-from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
-from replication.schema.recovery import Predecessor
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import Store
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.pki import (
+    create_ca,
+    create_csr,
+)
+from replication.protocol.crypto.roles import SIGNING_ROLES, Role
+from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter
+from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.protocol.schema.recovery import Predecessor
+from replication.protocol.schema.voting_rules import ClusterRules
 
 DEFAULT_RULES: Final = ClusterRules(max_active_proposals=2_000)
 """The default voting rules of a cluster: the library defaults, with a higher limit on open proposals.

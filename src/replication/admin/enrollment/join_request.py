@@ -22,12 +22,12 @@ from replication._util.codec import (
     signing_input,
 )
 from replication._util.names import is_voter_id
-from replication.crypto.keys import SigningKey, verify
-from replication.crypto.pki import create_csr, csr_public_key, fingerprint
-from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import OperatorError
-from replication.schema.epochs import Voter, admit, prove_possession
-from replication.schema.genesis import Genesis
+from replication.protocol.crypto.keys import SigningKey, verify
+from replication.protocol.crypto.pki import create_csr, csr_public_key, fingerprint
+from replication.protocol.crypto.roles import SIGNING_ROLES, Role
+from replication.protocol.schema.epochs import Voter, admit, prove_possession
+from replication.protocol.schema.genesis import Genesis
 
 
 class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):

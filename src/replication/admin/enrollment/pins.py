@@ -14,10 +14,10 @@ from pathlib import Path
 from replication._util.files import MAX_PEM_BYTES, locked_directory, read_file, write_file
 from replication._util.toml import ConfigError
 from replication.api.methods import OPERATORS
-from replication.crypto.pki import identity_from_certificate, key_digest
 from replication.errors import CallerError, prefix_errors
 from replication.node.setup.config import NodeConfig, file_with, parse_config, write_config
 from replication.node.setup.directory import NodeDirAccess, check_access
+from replication.protocol.crypto.pki import identity_from_certificate, key_digest
 
 
 def parse_key(reference: str) -> str:

@@ -40,18 +40,18 @@ from replication.admin.enrollment.enroll import (
 from replication.admin.enrollment.join_request import parse_request
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.api.credentials import credential_paths
-from replication.crypto.roles import Identity, Role
 from replication.errors import OperatorError
 from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
-from replication.schema.epochs import MAX_VOTERS
-from replication.schema.genesis import Genesis
-from replication.schema.recovery import Predecessor
-from replication.schema.voting_rules import ClusterRules
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.schema.epochs import MAX_VOTERS
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.recovery import Predecessor
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
 
 __all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
 

@@ -48,10 +48,7 @@ from replication._util.files import atomic_write, read_file, seal, unseal, write
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.hosts.health import local_channel
 from replication.admin.hosts.host_services import SETTINGS_FILE
-from replication.crypto.keys import SigningKey
-from replication.crypto.renewal_messages import ISSUER_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
-from replication.ledger.application import VotingApplication
 from replication.node.runtime.peers import FETCH_BYTES, fetching
 from replication.node.setup.config import (
     TABLES,
@@ -69,20 +66,23 @@ from replication.node.setup.directory import (
     check_node_dir,
     open_node_dir,
 )
-from replication.ordering.replica import Replica
-from replication.ordering.safety_rules import SafetyState
+from replication.node.storage.archive_directory import read_contents
+from replication.node.storage.archives import list_archives
+from replication.node.storage.database import Store, Write
+from replication.node.storage.state_transfer import Installer, state_lines
 from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
 from replication.policy.source_record import COPY_DIRECTORY, RECORD_FILE
-from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis, parse_genesis
-from replication.schema.records import Block, QuorumCertificate
-from replication.storage.archive_directory import read_contents
-from replication.storage.archives import list_archives
-from replication.storage.database import Store, Write
-from replication.storage.state_transfer import Installer, state_lines
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ordering.replica import Replica
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis, parse_genesis
+from replication.protocol.schema.records import Block, QuorumCertificate
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
 from replication.v1 import peer_pb2
-from replication.verify.epochs import EpochChain
-from replication.verify.genesis_file import EPOCHS_FILE, load_genesis
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 """The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""

@@ -20,11 +20,11 @@ from typing import Any, Final
 from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
-from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_settings
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.source_files import POLICY_FILES, SourceFiles
+from replication.protocol.crypto.roles import Role
 
 CONFIG_DIR: Final = Path("/etc/acp")
 STATE_DIR: Final = Path("/var/lib")

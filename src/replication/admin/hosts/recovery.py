@@ -20,20 +20,27 @@ from replication._util.codec import encode_pretty
 from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
+from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import OperatorError, ReplicationError
-from replication.gate.cache import StatusListCache
 from replication.node.setup.directory import NodeDirectory
-from replication.schema.genesis import Genesis
-from replication.schema.records import Header
-from replication.schema.recovery import CarriedHold, Predecessor, Recovery, number_holds
-from replication.schema.status_list import Approver, Hold, Item, Split, StatusList
-from replication.schema.voting_rules import ClusterRules
-from replication.storage.database import genesis_header
-from replication.storage.proofs import epoch_proofs, export_lines
-from replication.verify.epochs import EpochChain
-from replication.verify.errors import require
-from replication.verify.genesis_file import load_epochs, load_genesis
-from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, read_digests, read_head, verify_head
+from replication.node.storage.database import genesis_header
+from replication.node.storage.proofs import epoch_proofs, export_lines
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import Header
+from replication.protocol.schema.recovery import CarriedHold, Predecessor, Recovery, number_holds
+from replication.protocol.schema.status_list import Approver, Hold, Item, Split, StatusList
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.genesis_file import load_epochs, load_genesis
+from replication.protocol.verify.status_list import (
+    HEAD_FILE,
+    file_name,
+    read_bucket,
+    read_digests,
+    read_head,
+    verify_head,
+)
 
 RECOVERY_FILE: Final = "recovery.json"
 OLD_GENESIS_FILE: Final = "old-genesis.json"

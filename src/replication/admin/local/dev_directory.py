@@ -11,13 +11,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.descriptors import DIRECTORY, opened, try_lock
+from replication._util.host.descriptors import DIRECTORY, opened, try_lock
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.known_clusters import is_private
 from replication.admin.local.local_cluster import running_pid
 from replication.errors import CallerError, OperatorError
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.verify.genesis_file import load_genesis
 
 CLUSTER_NAME: Final = "acp-dev"
 """The name of every development cluster."""

@@ -19,7 +19,7 @@ from typing import Final
 
 from agent_consensus._discovery import SOCKET_FILE
 from replication._util.addresses import UNIX
-from replication._util.linux import PR_SET_PDEATHSIG
+from replication._util.host.linux import PR_SET_PDEATHSIG
 from replication.errors import OperatorError
 from replication.node.setup.directory import NodeDirectory, read_pid
 

@@ -25,8 +25,8 @@ from replication.admin.enrollment.provision import list_node_dirs, parse_policy
 from replication.admin.local.default_policy import SHADOW_FILE, with_shipped_files
 from replication.admin.local.dev_directory import is_development
 from replication.admin.local.local_cluster import running_pid
+from replication.api.client import Client, ClientConfig
 from replication.api.messages import PolicyInfo, ReloadPolicyRequest
-from replication.client import Client, ClientConfig
 from replication.errors import (
     CallCancelledError,
     CallerError,
@@ -37,6 +37,7 @@ from replication.errors import (
 )
 from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
 from replication.node.setup.directory import NodeDirectory
+from replication.node.storage.database import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.policy import validate_policy
@@ -52,8 +53,7 @@ from replication.policy.source_record import (
     record_source,
 )
 from replication.policy.worker import LOAD_SECONDS, policy_evaluator
-from replication.storage.database import Store
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.verify.genesis_file import load_genesis
 
 RELOAD_SECONDS: Final = 5 * LOAD_SECONDS
 """The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""

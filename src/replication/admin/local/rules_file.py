@@ -20,8 +20,8 @@ from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.errors import CallerError, OperatorError
-from replication.schema.recovery import Predecessor, Recovery
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.recovery import Predecessor, Recovery
+from replication.protocol.schema.voting_rules import ClusterRules
 
 
 def read_rules(path: Path | None) -> ClusterRules:

@@ -14,8 +14,7 @@ from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.names import EVERY_TARGET, encode_name
 from agent_consensus.results import AgentStatus
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
-from replication.activity.calls import CallFilter, CallPage, list_calls
+from replication.api.client import AsyncClient, ClientConfig
 from replication.api.messages import HoldDetail
 from replication.cli.common.options import (
     CLIENT_ROUNDS,
@@ -26,8 +25,9 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, pairs, table
 from replication.cli.common.views import ago
-from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
+from replication.ui.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
+from replication.ui.activity.calls import CallFilter, CallPage, list_calls
 from replication.ui.html import moment
 from replication.ui.text import agents as text
 from replication.ui.text.calls import preview_call, render_agent, render_name, render_restriction

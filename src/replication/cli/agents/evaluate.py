@@ -21,11 +21,13 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, progress_bar, spinner, table
 from replication.cli.common.signals import StoppableRunner
 from replication.errors import CallerError
-from replication.evaluation import page
-from replication.evaluation.replay import RunResult, replay
-from replication.evaluation.savings import Saving, label_savings
-from replication.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
-from replication.evaluation.tables import (
+from replication.protocol.schema.epochs import MAX_VOTERS
+from replication.protocol.schema.secrets import map_texts, mask_text
+from replication.ui.evaluation import page
+from replication.ui.evaluation.replay import RunResult, replay
+from replication.ui.evaluation.savings import Saving, label_savings
+from replication.ui.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
+from replication.ui.evaluation.tables import (
     COMMAND_COLUMNS,
     RUN_COLUMNS,
     Cell,
@@ -33,11 +35,9 @@ from replication.evaluation.tables import (
     describe_sample,
     tables,
 )
-from replication.evaluation.traces import RunKind, Traces, read_traces
-from replication.evaluation.unmatched import unmatched_paths
-from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
-from replication.schema.epochs import MAX_VOTERS
-from replication.schema.secrets import map_texts, mask_text
+from replication.ui.evaluation.traces import RunKind, Traces, read_traces
+from replication.ui.evaluation.unmatched import unmatched_paths
+from replication.ui.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5

@@ -21,7 +21,7 @@ from replication.errors import CallerError
 from replication.ui.text.calls import render_agent, render_restriction
 
 if TYPE_CHECKING:
-    from replication.gate.gate import Gate
+    from replication.enforcer.gate.gate import Gate
 
 
 GateDirectoryOption = Annotated[
@@ -81,7 +81,10 @@ def _check_agent(gate: Gate, agent: str) -> CommandResult:
 
 def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
     """Open the gate in --gate-dir, or else the gate of the local cluster in --dir."""
-    from replication.gate.gate import Gate, default_cache  # imported here so that an import error blocks the agent
+    from replication.enforcer.gate.gate import (  # imported here so that an import error blocks the agent
+        Gate,
+        default_cache,
+    )
 
     trusted = load_trusted_genesis(genesis, directory)
     if gate_dir is None and directory is None:

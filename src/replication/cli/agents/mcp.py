@@ -18,7 +18,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import note
 from replication.errors import CallerError
-from replication.schema.secrets import mask_text
+from replication.protocol.schema.secrets import mask_text
 
 
 def proxy(

@@ -13,18 +13,16 @@ import msgspec
 import typer
 
 from replication._util.plural import pluralize
+from replication.api.client import Client
 from replication.api.messages import ProposalInfo
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
 from replication.cli.common.output import CommandResult, table
-from replication.client import Client
 from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
-from replication.evaluation.cases import Case, cases_in, read_without_pins
-from replication.evaluation.voters import Voter, default_agent, node_voter, policy_voters
-from replication.node.core.limits import Limits
+from replication.node.permits.core.limits import Limits
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
@@ -34,13 +32,15 @@ from replication.policy.file.loading import LoadedFile, read_policy
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.file.tool_rules import compile_rules
 from replication.policy.worker import policy_evaluator
-from replication.schema.connections import CONNECT
-from replication.schema.secrets import map_texts, mask_text
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.secrets import map_texts, mask_text
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
+from replication.ui.evaluation.cases import Case, cases_in, read_without_pins
+from replication.ui.evaluation.voters import Voter, default_agent, node_voter, policy_voters
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
 from replication.ui.text.policies import describe_new_limits
-from replication.verify.genesis_file import load_genesis
 
 DEFAULT_LAST = 100
 

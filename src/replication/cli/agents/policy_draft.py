@@ -17,23 +17,23 @@ from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
+from replication.api.client import Client
 from replication.api.messages import ListVerdictsRequest
 from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
-from replication.client import Client
 from replication.errors import CallerError, OperatorError
-from replication.evaluation.draft import Answers, Draft, load_answers, questions_for
-from replication.evaluation.savings import Stop, stopped_calls
-from replication.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
-from replication.evaluation.unmatched import unmatched_paths
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.checks.documents import parse_literal
-from replication.policy.checks.origin import ORIGIN
+from replication.policy.checks.origin.check import ORIGIN
+from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.evaluation import Answer
 from replication.policy.file.format import PolicyFile
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
-from replication.schema.permits import PermitVerdict
-from replication.schema.secrets import mask_text, with_stand_ins
+from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.schema.secrets import mask_text, with_stand_ins
+from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
+from replication.ui.evaluation.savings import Stop, stopped_calls
+from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
+from replication.ui.evaluation.unmatched import unmatched_paths
 
 MAX_VERDICTS: Final = 5000
 """The number of recent verdicts that are read from a cluster without recordings."""

@@ -24,8 +24,8 @@ from replication.cli.common.output import note
 from replication.errors import CallerError
 
 if TYPE_CHECKING:
-    from replication.gate.gate import Gate
-    from replication.sandbox.broker import Cluster
+    from replication.enforcer.gate.gate import Gate
+    from replication.enforcer.sandbox.broker import Cluster
 
 
 def run(
@@ -126,10 +126,10 @@ def run(
         gate = open_gate(gate_dir, genesis, directory)
         raise typer.Exit(_supervise(gate, agent, command, grace, user, require_cgroup))
 
-    from replication.sandbox.bubblewrap import find_bubblewrap
-    from replication.sandbox.cluster_files import protected_paths
-    from replication.sandbox.launcher import Launch, ProgramError
-    from replication.sandbox.openings import Openings
+    from replication.admin.local.cluster_files import protected_paths
+    from replication.enforcer.sandbox.bubblewrap import find_bubblewrap
+    from replication.enforcer.sandbox.launcher import Launch, ProgramError
+    from replication.enforcer.sandbox.planning.openings import Openings
 
     find_bubblewrap()
     openings = Openings(
@@ -163,10 +163,10 @@ def _dev_cluster() -> Path:
 
 
 def _open_cluster(directory: Path | None, gate_dir: Path | None, genesis: Path | None) -> Cluster:
-    from replication.gate.gate import Gate, default_cache
-    from replication.sandbox.broker import Cluster
-    from replication.sandbox.cluster_files import node_directories
-    from replication.verify.genesis_file import load_genesis
+    from replication.admin.local.cluster_files import node_directories
+    from replication.enforcer.gate.gate import Gate, default_cache
+    from replication.enforcer.sandbox.broker import Cluster
+    from replication.protocol.verify.genesis_file import load_genesis
 
     if directory is None or not (directory / "clients" / "enforcer.crt").exists():
         raise CallerError(
@@ -183,8 +183,8 @@ def _open_cluster(directory: Path | None, gate_dir: Path | None, genesis: Path |
 
 
 def _supervise(gate: Gate, agent: str, command: list[str], grace: float, user: str | None, require_cgroup: bool) -> int:
-    from replication.sandbox.process_tree import User
-    from replication.sandbox.supervisor import supervise
+    from replication.enforcer.sandbox.process_tree import User
+    from replication.enforcer.sandbox.supervisor import supervise
 
     account = None if user is None else User.resolve(user)
     try:

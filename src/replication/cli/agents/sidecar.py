@@ -15,10 +15,10 @@ import typer
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.addresses import is_address, is_loopback, split_address
+from replication._util.host.systemd import notify_unless_start_fails
 from replication._util.logs import configure_logging, rotate
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication._util.systemd import notify_unless_start_fails
 from replication._util.tasks import run_together
 from replication.cli.agents.gate import GateDirectoryOption, open_gate
 from replication.cli.agents.status_list import MetricsOption, ObjectionMetrics, serve_metrics
@@ -33,17 +33,17 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import ignoring_job_control, until_stopped
+from replication.enforcer.sidecar.accounts import DEFAULT_OPEN_REQUESTS
+from replication.enforcer.sidecar.callers import ListenerSettings
+from replication.enforcer.sidecar.follower import Follower
+from replication.enforcer.sidecar.tokens import TokenStore
 from replication.errors import CallerError, NotFoundError
-from replication.schema.secrets import mask_text
-from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
-from replication.sidecar.callers import ListenerSettings
-from replication.sidecar.follower import Follower
-from replication.sidecar.tokens import TokenStore
+from replication.protocol.schema.secrets import mask_text
 
 if TYPE_CHECKING:
-    from replication.client import ClientConfig
-    from replication.gate.gate import Gate
-    from replication.permits.enforcer import PermitEnforcer
+    from replication.api.client import ClientConfig
+    from replication.enforcer.gate.gate import Gate
+    from replication.enforcer.permits.enforcer import PermitEnforcer
 
 _log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ def sidecar(
         steps = [_limit_log(follower.directory / "node.log")]
         enforcer = _enforcer(directory, gate, console or "") if listeners and not gate_only else None
         if listeners:
-            from replication.sidecar.service import serve  # imported here so that a mere follower stays small
+            from replication.enforcer.sidecar.service import serve  # imported here so that a mere follower stays small
 
             steps.append(serve(listeners, gate, enforcer, tokens, max_open_requests or DEFAULT_OPEN_REQUESTS))
         if metrics is not None:
@@ -203,7 +203,7 @@ def _tokens(directory: Path | None, listeners: list[ListenerSettings]) -> TokenS
 
 def _nodes(directory: Path | None) -> ClientConfig:
     """Return the settings for fetching the status list from the nodes, with the least privileged TLS certificate."""
-    from replication.client import ClientConfig
+    from replication.api.client import ClientConfig
 
     for role in ("viewer", "enforcer"):
         if directory is not None and (directory / "clients" / f"{role}.crt").exists():
@@ -216,7 +216,7 @@ def _nodes(directory: Path | None) -> ClientConfig:
 
 def _enforcer(directory: Path | None, gate: Gate, console: str) -> PermitEnforcer:
     from replication.api.renewal import is_replica
-    from replication.permits.enforcer import PermitEnforcer
+    from replication.enforcer.permits.enforcer import PermitEnforcer
 
     if directory is None or not (directory / "clients" / "enforcer.crt").exists():
         raise CallerError(

@@ -57,8 +57,8 @@ def hook(
         acp sidecar hook codex --sidecar 127.0.0.1:8090 --token-file codex.token
     """
     from replication._util.listener import is_listening
-    from replication.sidecar.hook_config import configuration, configuration_lines, hook_command
-    from replication.sidecar.hook_install import install_hook
+    from replication.enforcer.hooks.hook_config import configuration, configuration_lines, hook_command
+    from replication.enforcer.hooks.hook_install import install_hook
 
     if uninstall:
         if install:
@@ -90,7 +90,7 @@ def hook(
 
 
 def _uninstall(coding_agent: ClientArgument, scope: Literal["user", "project"]) -> CommandResult:
-    from replication.sidecar.hook_install import uninstall_hook
+    from replication.enforcer.hooks.hook_install import uninstall_hook
 
     removal = uninstall_hook(coding_agent, scope, Path.cwd())
     summary = f"Removed the hook from {removal.file}. Restart the coding agent."
@@ -121,7 +121,7 @@ def _absolute_address(address: str) -> str:
 
 def _checked_token_file(path: Path) -> Path:
     from replication._util.files import MAX_PEM_BYTES, KeyFileError, read_file
-    from replication.sidecar.tokens import TOKEN_PREFIX
+    from replication.enforcer.sidecar.tokens import TOKEN_PREFIX
 
     token = read_file(path, MAX_PEM_BYTES, KeyFileError).strip()
     if path.stat().st_mode & 0o077:

@@ -16,19 +16,19 @@ from prometheus_client import CollectorRegistry, make_asgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from replication._util.host.systemd import notify_unless_start_fails
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
 from replication._util.metrics import MetricDescription
-from replication._util.systemd import notify_unless_start_fails
 from replication.api.renewal import is_renewal_failing
 from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.common.signals import run_service
+from replication.enforcer.gate.cache import StatusListUnusableError, age_seconds
+from replication.enforcer.gate.mirror import serve_mirror
+from replication.enforcer.gate.sources import WebSource, node_sources
+from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import CallerError
-from replication.gate.cache import StatusListUnusableError, age_seconds
-from replication.gate.mirror import serve_mirror
-from replication.gate.sources import WebSource, node_sources
-from replication.gate.sync import StatusListSync
-from replication.verify.status_list import StatusListReport
+from replication.protocol.verify.status_list import StatusListReport
 
 MetricsOption = Annotated[
     str | None, typer.Option(help="Address on which to serve Prometheus metrics and /healthz.", metavar="HOST:PORT")
@@ -72,7 +72,7 @@ def publish(
         acp service publish /var/www/acp --dir viewer
         acp service publish status-list --dir viewer --listen 0.0.0.0:8080
     """
-    from replication.client import (
+    from replication.api.client import (
         AsyncClient,  # imported here so that a sidecar that follows mirrors does not load gRPC
     )
 

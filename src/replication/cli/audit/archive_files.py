@@ -17,11 +17,11 @@ import typer
 from replication._util.codec import normalize_text_file
 from replication.cli.common.output import note
 from replication.errors import CallerError, ReplicationError, VerificationError
-from replication.schema.genesis import Genesis
-from replication.storage.archives import Archive, list_archives
-from replication.verify.errors import read
-from replication.verify.export import MAX_LINE_BYTES, Export
-from replication.verify.genesis_file import load_genesis
+from replication.node.storage.archives import Archive, list_archives
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.errors import read
+from replication.protocol.verify.export import MAX_LINE_BYTES, Export
+from replication.protocol.verify.genesis_file import load_genesis
 
 INSTALLED_NODES: Final = Path("/var/lib/acp")
 """The directory that contains the node directories under systemd, and in a container."""

@@ -21,25 +21,32 @@ from msgspec import Raw
 from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
 from replication.api import convert
+from replication.api.client import Client
 from replication.api.messages import GetProposalRequest, ProposalInfo
 from replication.api.methods import CALLS
 from replication.cli.audit.archive_files import archives_in, local_archives, naming, read_lines
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import note
-from replication.client import Client
 from replication.errors import NotFoundError, RemoteError, VerificationError
-from replication.ledger.results import Reason
-from replication.ledger.state import FinishedProposal
 from replication.node.rpc import responses
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.records import AuditEventType, Block, CommittedBallot, InclusionProof, SaltedDigest, Tally
-from replication.storage.archives import Archive, archive_name, find_gaps
-from replication.storage.database import ArchivedError, Row, Store, merkle_path
-from replication.storage.proofs import certificate_of
-from replication.verify.checkpoint import ExportedBlock, KeptBlock, SnapshotPart, StateLine
-from replication.verify.epochs import EpochChain, EpochProof
-from replication.verify.errors import read, require
-from replication.verify.export import Export
+from replication.node.storage.archives import Archive, archive_name, find_gaps
+from replication.node.storage.database import ArchivedError, Row, Store, merkle_path
+from replication.node.storage.proofs import certificate_of
+from replication.protocol.ledger.results import Reason
+from replication.protocol.ledger.state import FinishedProposal
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.records import (
+    AuditEventType,
+    Block,
+    CommittedBallot,
+    InclusionProof,
+    SaltedDigest,
+    Tally,
+)
+from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, SnapshotPart, StateLine
+from replication.protocol.verify.epochs import EpochChain, EpochProof
+from replication.protocol.verify.errors import read, require
+from replication.protocol.verify.export import Export
 
 
 class ArchivedProposal:

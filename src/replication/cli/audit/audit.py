@@ -14,12 +14,12 @@ import typer
 from replication._util.files import atomic_write
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.shell import shell_quote
+from replication.api.client import Client
 from replication.api.messages import EntryInfo, Membership
 from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, note, print_verbatim, table
-from replication.client import Client
 from replication.errors import NotFoundError, UnavailableError
-from replication.schema.records import AuditEventType
+from replication.protocol.schema.records import AuditEventType
 from replication.ui.html import moment
 from replication.ui.text.entries import read_entry, summarize_entry
 from replication.ui.text.status import receipt_signer

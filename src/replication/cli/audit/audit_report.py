@@ -11,6 +11,7 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
+from replication.api.client import AsyncClient
 from replication.api.messages import VoteValue
 from replication.cli.audit.archive_files import expand, local_archives
 from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
@@ -23,7 +24,6 @@ from replication.cli.common.options import (
     voter_ids,
 )
 from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
-from replication.client import AsyncClient
 from replication.errors import UnknownNodeError
 from replication.ui.doctor import SURVEY_SECONDS, collect_observations
 from replication.ui.html import milliseconds, moment

@@ -11,19 +11,19 @@ from typing import Final
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Finding, Observations, diagnose
+from replication.api.client import AsyncClient, merge
 from replication.api.messages import EntryInfo, UnmetCondition
 from replication.cli.audit.archive_files import naming, read_lines
 from replication.cli.audit.audit_summary import ReportData, build_report_data
 from replication.cli.common.output import note
-from replication.client import AsyncClient, merge
 from replication.errors import NotFoundError, VerificationError
-from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis
-from replication.schema.records import AuditEventType
-from replication.storage.archives import Archive
+from replication.node.storage.archives import Archive
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import AuditEventType
+from replication.protocol.verify.export import ExportReport, verify_export
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
-from replication.verify import ExportReport, verify_export
 
 DEFAULT_ENTRIES: Final = 20_000
 """The number of recent audit entries that a report covers by default."""

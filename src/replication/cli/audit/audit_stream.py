@@ -14,13 +14,13 @@ import typer
 
 from replication._util.files import read_file, sync_directory, write_file
 from replication._util.times import host_time_ms
-from replication.activity.stream import DecisionLog, Record, StreamCursor
+from replication.api.client import AsyncClient
 from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
 from replication.cli.common.signals import until_stopped
-from replication.client import AsyncClient
 from replication.errors import CallerError
-from replication.schema.genesis import Genesis
+from replication.protocol.schema.genesis import Genesis
+from replication.ui.activity.stream import DecisionLog, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
 
 MAX_CURSOR_BYTES: Final = 1024 * 1024

@@ -21,7 +21,7 @@ from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE, SELF_EXECUTING
 from replication.errors import ResponseError
-from replication.schema.epochs import (
+from replication.protocol.schema.epochs import (
     MAX_VOTERS,
     Add,
     AddExecutor,
@@ -32,8 +32,8 @@ from replication.schema.epochs import (
     UpdateRules,
     Voter,
 )
-from replication.schema.grants import GrantScope
-from replication.schema.records import (
+from replication.protocol.schema.grants import GrantScope
+from replication.protocol.schema.records import (
     Approval,
     ApprovedChange,
     CommittedBallot,
@@ -51,8 +51,8 @@ from replication.schema.records import (
     TallyCause,
     revoked_grant,
 )
-from replication.schema.restrictions import Restriction
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe, describe_change, describe_logged_grant
 from replication.ui.text.entries import describe_equivocation, read_change
 

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from replication.api.client import Client
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, progress_bar, result_line, table
-from replication.client import Client
 from replication.errors import DataLossError, RemoteError, ResponseError
-from replication.verify.copies import LogCopy
+from replication.protocol.verify.copies import LogCopy
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,20 +12,20 @@ import typer
 
 from replication._util.codec import encode
 from replication._util.times import host_time_ms, parse_time
-from replication.activity.audit import audit_calls, audit_permits
-from replication.activity.calls import Call, CallFilter, follow_calls, latest_calls
-from replication.activity.voters import VoterPanel
+from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
 from replication.cli.common.options import ConnectionOptions, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped
-from replication.client import AsyncClient
 from replication.errors import CallerError
-from replication.schema.permits import Permit
+from replication.protocol.schema.permits import Permit
+from replication.protocol.verify.errors import read
+from replication.protocol.verify.permits import PermitAudit
+from replication.ui.activity.audit import audit_calls, audit_permits
+from replication.ui.activity.calls import Call, CallFilter, follow_calls, latest_calls
+from replication.ui.activity.voters import VoterPanel
 from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
-from replication.verify.errors import read
-from replication.verify.permits import PermitAudit
 
 DEFAULT_CALLS: Final = 20
 DEFAULT_CALLS_SINCE: Final = 1000
@@ -35,7 +35,7 @@ _NO_VERDICTS: Final = "returned no matching verdicts: the voter was offline, rec
 
 
 class OutcomeOption(StrEnum):
-    """The values of `--outcome`, which are the keys of `activity.calls.OUTCOME_FILTERS`."""
+    """The values of `--outcome`, which are the keys of `ui.activity.calls.OUTCOME_FILTERS`."""
 
     ALLOWED = "allowed"
     DENIED = "denied"

@@ -25,20 +25,24 @@ from replication.cli.common.permit_views import audit_report
 from replication.cli.common.views import call_fields
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, VerificationError
-from replication.schema.genesis import Genesis
-from replication.storage.archives import Archive, archive_name, find_gaps
+from replication.node.storage.archives import Archive, archive_name, find_gaps
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.certificate import (
+    MAX_CERTIFICATE_BYTES,
+    CertificateReport,
+    DecisionCertificate,
+    verify_certificate,
+)
+from replication.protocol.verify.epochs import EpochChain, EpochsFile
+from replication.protocol.verify.errors import read
+from replication.protocol.verify.export import ExportChain, ExportReport, is_export, verify_export
+from replication.protocol.verify.permits import PermitAudit
+from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
 from replication.ui.html import moment
 from replication.ui.text.calls import Call, render_restriction
 from replication.ui.text.describe import describe_logged_grant
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import word_for
-from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
-from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertificate
-from replication.verify.epochs import EpochsFile
-from replication.verify.errors import read
-from replication.verify.export import ExportChain, ExportReport, is_export
-from replication.verify.permits import PermitAudit
-from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
 def verify(

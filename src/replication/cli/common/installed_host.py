@@ -24,7 +24,7 @@ import msgspec
 import typer
 
 from replication._util.files import MAX_PEM_BYTES, read_if_present, read_protected
-from replication._util.privileges import become
+from replication._util.host.privileges import become
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.node_options import NodeOptions
@@ -38,20 +38,25 @@ from replication.admin.hosts.host_services import (
     Service,
     ServiceError,
 )
+from replication.admin.issuer import administration
+from replication.admin.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
+from replication.admin.issuer.directory import IssuerDirectory
+from replication.admin.issuer.errors import (
+    TokenExpiredError,
+    TokenMalformedError,
+    TokenMismatchError,
+    TokenUnknownError,
+)
+from replication.admin.issuer.joining import POLL_SECONDS, UNFINISHED_FILE, JoinOptions, check_role
+from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, Token
 from replication.cli.common.main import ExitCode, application, exit_code, format_error
 from replication.cli.common.output import CommandResult, note, plain_string
 from replication.cli.common.signals import handling
-from replication.crypto.renewal_messages import ISSUER_FILE
-from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
-from replication.issuer import administration
-from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
-from replication.issuer.directory import IssuerDirectory
-from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError, TokenUnknownError
-from replication.issuer.joining import POLL_SECONDS, UNFINISHED_FILE, JoinOptions, check_role
-from replication.issuer.tokens import MAX_TOKEN_BYTES, Token
-from replication.schema.genesis import Genesis, parse_genesis
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE
+from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.genesis import Genesis, parse_genesis
+from replication.protocol.verify.genesis_file import load_genesis
 
 SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
 

@@ -14,6 +14,7 @@ from agent_consensus.formats.canonical import is_text
 from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
+from replication.api.client import Client
 from replication.api.messages import (
     ApproverInfo,
     Approvers,
@@ -23,10 +24,16 @@ from replication.api.messages import (
     StatementInfo,
     SubmitStatementRequest,
 )
-from replication.client import Client
-from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, UsageError
-from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice, RequestGrant, RevokeGrant
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.records import (
+    AddDevice,
+    Approval,
+    DeviceSigned,
+    RemoveDevice,
+    RequestGrant,
+    RevokeGrant,
+)
 
 
 class KeyFile:

@@ -578,7 +578,7 @@ def exit_code(error: Exception) -> ExitCode:
     from replication import errors as remote
     from replication._util.listener import ListenError
     from replication.errors import VerificationError
-    from replication.storage.database import StoreDamagedError
+    from replication.node.storage.database import StoreDamagedError
 
     # The first matching class wins, so subclasses precede their base classes.
     table: dict[type[Exception], ExitCode] = {

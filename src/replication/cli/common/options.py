@@ -31,8 +31,8 @@ from replication.cli.common.output import is_interactive, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
 
 if TYPE_CHECKING:
-    from replication.client import Client, ClientConfig, Endpoint
-    from replication.schema.genesis import Genesis
+    from replication.api.client import Client, ClientConfig, Endpoint
+    from replication.protocol.schema.genesis import Genesis
 
 CLIENT_ROUNDS: Final = 3
 """The number of times that a command tries every node before it fails, which takes about 0.5 s for a stopped cluster.
@@ -249,7 +249,7 @@ class ConnectionOptions:
         Raises:
             CallerError: The options select a node directory, or a TLS certificate with another role.
         """
-        from replication.crypto.pki import identity_from_certificate
+        from replication.protocol.crypto.pki import identity_from_certificate
 
         fix = f"Give the {service} its own directory with a viewer certificate, and specify it with --dir DIR."
         if self.node_dir is not None:
@@ -277,7 +277,7 @@ class ConnectionOptions:
         return replace(config, endpoints=(first, *others), discover_voters=True), first.voter_id
 
     def _resolve(self) -> ClientConfig:
-        from replication.client import resolve
+        from replication.api.client import resolve
 
         if self.cert is not None:
             reject_options("--cert selects the TLS certificate", role=self.role)
@@ -298,7 +298,7 @@ class ConnectionOptions:
         return replace(config, propose_locally=not (self.role or self.endpoint))  # Those options select TLS.
 
     def _endpoint_of(self, voter_id: str, config: ClientConfig) -> Endpoint:
-        from replication.client import Client
+        from replication.api.client import Client
 
         with Client(config, rounds=1) as client:
             if voter_id not in config.sockets:
@@ -308,7 +308,7 @@ class ConnectionOptions:
 
     def open(self) -> Client:
         """Return a client for the selected cluster."""
-        from replication.client import Client
+        from replication.api.client import Client
 
         return Client(self.client_config(), rounds=CLIENT_ROUNDS, timeout_seconds=self.timeout)
 
@@ -403,8 +403,8 @@ def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
     from replication._util.files import require_protected
     from replication.admin.hosts.health import local_address
     from replication.admin.local.local_cluster import is_executor
+    from replication.api.client import resolve
     from replication.api.local_socket import is_accessible
-    from replication.client import resolve
     from replication.node.setup.directory import check_access
 
     if is_executor(node_dir):
@@ -436,7 +436,7 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
     Raises:
         CallerError: Neither option was given.
     """
-    from replication.verify.genesis_file import load_genesis
+    from replication.protocol.verify.genesis_file import load_genesis
 
     if genesis is None and directory is None:
         raise CallerError(
@@ -447,7 +447,7 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
 
 def trusted_epoch(epoch: str, directory: Path | None, genesis: Genesis) -> str:
     """Return the value of --epoch, or else the newest epoch that is stored in the directory."""
-    from replication.verify.genesis_file import load_epochs
+    from replication.protocol.verify.genesis_file import load_epochs
 
     return epoch or ("" if directory is None else load_epochs(directory, genesis).pins[-1])
 

@@ -11,22 +11,23 @@ from rich.console import RenderableType
 from agent_consensus.formats.escape import concat
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.activity.audit import proven_reviews, with_review
-from replication.activity.outcomes import Call, Outcome, decide_calls
-from replication.activity.summary import CallSummary
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, table
 from replication.cli.common.views import ago, finding_sections
-from replication.schema.genesis import Genesis
-from replication.schema.permits import VerdictValue
-from replication.schema.records import TallyCause
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import TallyCause
+from replication.protocol.verify.certificate import CertificateReport
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
+from replication.ui.activity.audit import proven_reviews, with_review
+from replication.ui.activity.outcomes import Call, Outcome, decide_calls
+from replication.ui.activity.summary import CallSummary
 from replication.ui.html import moment
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import call_lines, preview_call, render_call, render_caller, render_name
 from replication.ui.text.findings import render_findings
 from replication.ui.text.labels import label, word_for
-from replication.verify import CertificateReport, EpochChain
-from replication.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
 
 MAX_SUMMARY_TOOLS: Final = 5
 

@@ -16,6 +16,7 @@ from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
+from replication.api.client import Client
 from replication.api.messages import (
     ApproverPolicy,
     ClusterStatus,
@@ -26,15 +27,14 @@ from replication.api.messages import (
     approver_policies,
 )
 from replication.cli.common.output import Verbatim, pairs, table
-from replication.client import Client
 from replication.consensus.rules import approvals_required
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text import status
 from replication.ui.text.calls import Call, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.ui.text.labels import label, word_for
-from replication.verify import EpochChain
 
 MAX_DETAIL = 100
 """The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""

@@ -9,10 +9,10 @@ from typing import Annotated, Final
 
 import typer
 
+from replication.api.client import ClientConfig
 from replication.cli.common.options import ConnectionOptions, JsonOption
 from replication.cli.common.output import CommandResult, note, print_results
 from replication.cli.common.signals import run_service
-from replication.client import ClientConfig
 from replication.errors import CallerError
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared

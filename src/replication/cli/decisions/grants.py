@@ -9,11 +9,11 @@ from typing import Annotated
 import typer
 
 from agent_consensus.formats.escape import concat
+from replication.api.client import Client
 from replication.api.messages import GrantInfo, GrantPage, ListGrantsRequest
 from replication.cli.common.options import DeviceOption, connection_flags, normalize_proposal_id, reject_options
 from replication.cli.common.output import CommandResult, Verbatim
 from replication.cli.decisions.deciders import decider_for
-from replication.client import Client
 from replication.errors import UsageError
 from replication.ui.text.grants import format_end, grant_scope
 

@@ -9,6 +9,8 @@ from typing import Annotated, Literal
 import typer
 
 from replication._util.codec import decode, encode
+from replication.api.client import Client
+from replication.api.client.async_client import Certificate
 from replication.api.messages import ProposalInfo
 from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.audit.audit import write_lines
@@ -21,12 +23,9 @@ from replication.cli.common.options import (
     connection_flags,
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
-from replication.client import Client
-from replication.client.async_client import Certificate
 from replication.errors import NotFoundError, UnavailableError
+from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
-from replication.verify import verify_certificate
-from replication.verify.certificate import DecisionCertificate
 
 
 def list_proposals(

@@ -14,9 +14,9 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, confirm, pairs
 from replication.cli.decisions.service_execute import executor_name
-from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, OperatorError
-from replication.schema.records import Receipt, Signed
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.records import Receipt, Signed
 
 
 def receipt(

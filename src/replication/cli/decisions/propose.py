@@ -15,6 +15,7 @@ import typer
 from agent_consensus.formats.names import encode_name, is_family
 from replication._util.limits import MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.times import host_time_ms
+from replication.api.client import Client, new_request_id
 from replication.api.convert import json_object
 from replication.api.messages import HoldInfo, Membership, ProposalInfo
 from replication.cli.common import views
@@ -26,7 +27,6 @@ from replication.cli.common.options import (
     to_milliseconds,
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note
-from replication.client import Client, new_request_id
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
 from replication.ui.text.holds import release_warnings, status_note, summarize

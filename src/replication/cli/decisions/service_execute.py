@@ -9,8 +9,12 @@ from typing import Annotated
 
 import typer
 
+from replication._util.host.systemd import notify_ready
 from replication._util.logs import configure_logging
-from replication._util.systemd import notify_ready
+from replication.admin.executor.actions import run_command, send_webhook
+from replication.admin.executor.executor import ActionHandler, Executor
+from replication.admin.executor.journal import Journal
+from replication.api.client import AsyncClient, ClientConfig
 from replication.cli.common.options import (
     ConnectionOptions,
     EpochOption,
@@ -18,17 +22,13 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import note
 from replication.cli.common.signals import run_service
-from replication.client import AsyncClient, ClientConfig
 from replication.consensus.holds import SELF_EXECUTING
-from replication.crypto.keys import SigningKey
-from replication.crypto.pki import check_certificate
-from replication.crypto.roles import Role
+from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import CallerError
-from replication.executor.actions import run_command, send_webhook
-from replication.executor.executor import ActionHandler, Executor
-from replication.executor.journal import Journal
-from replication.gate.sync import StatusListSync
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.pki import check_certificate
+from replication.protocol.crypto.roles import Role
+from replication.protocol.verify.genesis_file import load_genesis
 
 
 def execute(

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from replication.api.client import Client
 from replication.api.messages import ProposalInfo
 from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.common import views
 from replication.cli.common.options import ConnectionOptions, ProposalArgument
 from replication.cli.common.output import CommandResult
 from replication.cli.decisions.grants import grants_in_force
-from replication.client import Client
 from replication.errors import NotFoundError
 
 

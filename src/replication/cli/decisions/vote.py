@@ -10,6 +10,7 @@ import typer
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.groups import change_warnings
+from replication.api.client import Client
 from replication.api.messages import Membership, ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.key_file import KeyFile, read_confirmed
@@ -22,7 +23,6 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, confirm, note
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
-from replication.client import Client
 from replication.errors import (
     CallerError,
     DeadlineExceededError,
@@ -32,8 +32,8 @@ from replication.errors import (
     UndecidedError,
     UsageError,
 )
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.status import deadline, outlook
-from replication.verify import EpochChain
 
 DEADLINE_GRACE_MS: Final = 10_000
 """The time in milliseconds that --wait keeps waiting after a proposal's deadline."""

@@ -22,6 +22,7 @@ from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
 from replication.admin.local.node_policy import followed_source
 from replication.admin.local.policy_watch import PolicyWatch
+from replication.api.client import ClientConfig
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
 from replication.cli.common.options import (
@@ -36,7 +37,6 @@ from replication.cli.local import dev_container, dev_policy
 from replication.cli.local.dev_policy import dir_flag_quoted
 from replication.cli.local.dev_sample import run_sample, sample_command
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
-from replication.client import ClientConfig
 from replication.errors import CallerError
 from replication.node.setup.config import TimingSettings, read_config
 from replication.node.setup.directory import NodeDirectory

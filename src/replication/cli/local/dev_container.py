@@ -9,7 +9,7 @@ from agent_consensus.protocol import ADDRESS_VARIABLE, TOKEN_VARIABLE
 from replication._util.addresses import split_address
 from replication._util.files import is_container, read_if_present, write_private
 from replication.cli.common.systems import CONTAINER_PREFIX
-from replication.sidecar.tokens import TokenStore
+from replication.enforcer.sidecar.tokens import TokenStore
 
 SAMPLE_COMMAND: Final = f"{CONTAINER_PREFIX} acp dev --sample"
 

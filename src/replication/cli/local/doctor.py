@@ -28,11 +28,11 @@ from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
+from replication.enforcer.gate.cache import StatusListCache
+from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource
+from replication.enforcer.sandbox.bubblewrap import explain_failure
 from replication.errors import ReplicationError, UsageError
-from replication.gate.cache import StatusListCache
-from replication.gate.sources import DirectorySource, StatusListSource, WebSource
-from replication.sandbox.bubblewrap import explain_failure
-from replication.schema.genesis import Genesis
+from replication.protocol.schema.genesis import Genesis
 from replication.ui.doctor import Note, check_node_lists, examine_cluster, pass_gate
 
 MIN_FREE_BYTES = 1 << 30

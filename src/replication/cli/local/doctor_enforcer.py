@@ -11,14 +11,14 @@ from pathlib import Path
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, Finding, Severity, check_expiry
+from replication.api.client import Client, ClientConfig, Endpoint
 from replication.api.messages import GetStatusListFileRequest
 from replication.cli.common.output import note
-from replication.client import Client, ClientConfig, Endpoint
-from replication.crypto.pki import identity_from_certificate
-from replication.crypto.roles import Role
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store
 from replication.errors import NotFoundError, ReplicationError
-from replication.gate.gate import Gate
-from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store
+from replication.protocol.crypto.pki import identity_from_certificate
+from replication.protocol.crypto.roles import Role
 
 _SUBJECT = "enforcer"
 

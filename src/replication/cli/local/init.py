@@ -21,7 +21,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult
 from replication.node.setup.config import read_config
-from replication.schema.genesis import Genesis
+from replication.protocol.schema.genesis import Genesis
 from replication.ui.text.recovery import describe_succession
 
 

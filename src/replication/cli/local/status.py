@@ -15,19 +15,19 @@ from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Availability, Finding
 from replication.admin.local.local_cluster import running_pid
+from replication.api.client import Client, ClientConfig, ClusterOverview, merge
 from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, reject_options
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor import check_status_lists, local_status_list
-from replication.client import Client, ClientConfig, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.health import ClusterHealth, VoterHealth, assess
 from replication.ui.doctor import examine_cluster, online_endpoints
 from replication.ui.text.labels import label
 from replication.ui.text.policies import ERRORS, describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import ago, describe_shadow_mode
-from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
     "revocation_digest",

@@ -29,6 +29,7 @@ from replication.admin.local.node_policy import (
     require_same_approvers,
 )
 from replication.admin.local.rules_file import read_rules
+from replication.api.client import ClientConfig, wait_until_ready
 from replication.api.messages import ClusterStatus
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import (
@@ -39,15 +40,14 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
-from replication.client import ClientConfig, wait_until_ready
+from replication.enforcer.gate.cache import StatusListUnusableError
+from replication.enforcer.gate.gate import Gate
 from replication.errors import CallerError, OperatorError, ReplicationError
-from replication.gate.cache import StatusListUnusableError
-from replication.gate.gate import Gate
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.text.status import describe_shadow_mode
-from replication.verify.genesis_file import load_genesis
 
 WATCH_SECONDS = 0.5
 """The interval in seconds at which `acp up` checks whether a node has exited."""

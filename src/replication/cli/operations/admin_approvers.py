@@ -15,6 +15,7 @@ from replication._util.files import read_file, write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
+from replication.api.client import Client
 from replication.cli.common.key_file import KeyFile
 from replication.cli.common.options import (
     DirectoryOption,
@@ -26,10 +27,9 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, confirm, table
 from replication.cli.operations.admin_voters import propose_change
-from replication.client import Client
-from replication.crypto.keys import SigningKey
 from replication.errors import CallerError
-from replication.schema.records import (
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.records import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Device,

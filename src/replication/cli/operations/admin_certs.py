@@ -12,11 +12,11 @@ from replication.admin.enrollment import ca
 from replication.api.renewal import is_joined
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult
-from replication.crypto.pki import LEAF_DAYS, expiry, key_digest
-from replication.crypto.revocation import KEY_PREFIX, NAME_PREFIX
-from replication.crypto.roles import SIGNING_ROLES
 from replication.errors import CallerError
 from replication.node.setup.directory import NodeDirectory, add_revoked
+from replication.protocol.crypto.pki import LEAF_DAYS, expiry, key_digest
+from replication.protocol.crypto.revocation import KEY_PREFIX, NAME_PREFIX
+from replication.protocol.crypto.roles import SIGNING_ROLES
 
 NodeDirArgument = Annotated[Path, typer.Argument(metavar="NODE_DIR", help="Directory of the node or client.")]
 

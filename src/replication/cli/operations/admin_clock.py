@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from replication.api.client import Client
 from replication.cli.common.options import WaitOption
 from replication.cli.common.output import CommandResult
 from replication.cli.operations.admin_voters import propose_change
-from replication.client import Client
-from replication.schema.epochs import RepairClock
+from replication.protocol.schema.epochs import RepairClock
 
 
 def repair_clock(client: Client, wait: WaitOption = False) -> CommandResult:

@@ -15,6 +15,13 @@ from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.enrollment.ca import fingerprints, is_ca_dir, wrap_write_errors
 from replication.admin.hosts.host_services import CA_DIR, require_installed
+from replication.admin.issuer import administration
+from replication.admin.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
+from replication.admin.issuer.directory import IssuerDirectory
+from replication.admin.issuer.kubernetes import OWN_CLUSTER, audience_of
+from replication.admin.issuer.messages import holder_key
+from replication.admin.issuer.registry import Record, Workload
+from replication.admin.issuer.tokens import Token
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common import installed_host
 from replication.cli.common.options import (
@@ -26,16 +33,9 @@ from replication.cli.common.options import (
     reject_options,
 )
 from replication.cli.common.output import CommandResult, table
-from replication.crypto import pki
-from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError
-from replication.issuer import administration
-from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
-from replication.issuer.directory import IssuerDirectory
-from replication.issuer.kubernetes import OWN_CLUSTER, audience_of
-from replication.issuer.messages import holder_key
-from replication.issuer.registry import Record, Workload
-from replication.issuer.tokens import Token
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 
 IssuerDirOption = Annotated[
     Path | None,

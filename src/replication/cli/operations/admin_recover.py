@@ -25,11 +25,11 @@ from replication.admin.local.rules_file import read_rules
 from replication.cli.common.options import EpochOption
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
-from replication.schema.genesis import Genesis
-from replication.schema.recovery import Predecessor
-from replication.schema.status_list import PendingAction
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.recovery import Predecessor
+from replication.protocol.schema.status_list import PendingAction
+from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.text.recovery import RELEASE_COMMAND
-from replication.verify.genesis_file import load_genesis
 
 
 def recover(

@@ -10,11 +10,11 @@ import typer
 
 from replication._util.toml import toml_lines
 from replication.admin.local.rules_file import read_rules
+from replication.api.client import Client
 from replication.cli.common.options import WaitOption, WindowOption
 from replication.cli.common.output import CommandResult
 from replication.cli.operations.admin_voters import propose_change
-from replication.client import Client
-from replication.schema.epochs import (
+from replication.protocol.schema.epochs import (
     UpdateRules,
 )
 

@@ -15,21 +15,21 @@ from typing import Annotated
 import typer
 
 from replication._util.codec import encode
+from replication.api.client import Client
 from replication.api.messages import ProposalStatus
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.common.output import CommandResult, table
 from replication.cli.common.views import describe_update
 from replication.cli.decisions.propose import proposal_result, submit_proposal
-from replication.client import Client
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import CallerError
-from replication.schema.epochs import (
+from replication.protocol.schema.epochs import (
     Approvable,
     Remove,
     Replace,
     Voter,
 )
-from replication.schema.records import EnrollApprover, RemoveApprover
+from replication.protocol.schema.records import EnrollApprover, RemoveApprover
 
 VoterArgument = Annotated[
     str, typer.Argument(metavar="ID", help="ID of the voter or executor.", autocompletion=voter_ids)

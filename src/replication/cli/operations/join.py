@@ -13,16 +13,16 @@ from replication._util.shell import shell_quote
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.pins import parse_pins
 from replication.admin.enrollment.provision import parse_policy
+from replication.admin.issuer import joining
+from replication.admin.issuer.joining import JoinOptions, JoinResult
+from replication.admin.issuer.messages import member_named
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
 from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
-from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError
-from replication.issuer import joining
-from replication.issuer.joining import JoinOptions, JoinResult
-from replication.issuer.messages import member_named
+from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 from replication.ui.text.describe import fingerprint
 from replication.ui.text.recovery import describe_succession
 

@@ -28,7 +28,7 @@ from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, check_access
-from replication.storage.archives import DEFAULT_DIRECTORY
+from replication.node.storage.archives import DEFAULT_DIRECTORY
 
 NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
 PassphraseOption = Annotated[

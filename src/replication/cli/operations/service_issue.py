@@ -7,9 +7,9 @@ from typing import Annotated
 from replication._util.addresses import is_loopback, split_address
 from replication._util.logs import configure_logging
 from replication.admin.enrollment.addresses import wildcard
+from replication.api.client.config import parse_endpoint
 from replication.cli.common.signals import run_service
 from replication.cli.operations.admin_issuer import IssuerDirOption, open_issuer, parse_lifetime
-from replication.client.config import parse_endpoint
 
 
 def issue(
@@ -36,8 +36,8 @@ def issue(
         acp service issue --issuer-dir issuer
         acp service issue --issuer-dir issuer --listen 0.0.0.0:7443 --metrics 127.0.0.1:9102
     """
-    from replication.issuer.admission import Issuer
-    from replication.issuer.service import IssuerService
+    from replication.admin.issuer.admission import Issuer
+    from replication.admin.issuer.service import IssuerService
 
     lifetime_ms = None if lifetime is None else parse_lifetime(lifetime)
     issuer = Issuer(open_issuer(issuer_dir), lifetime_ms, [parse_endpoint(text) for text in endpoint or ()])

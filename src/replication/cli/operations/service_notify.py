@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Annotated
 
 from replication._util.files import read_private, require_safe_parents
+from replication._util.host.systemd import notify_ready
 from replication._util.logs import configure_logging
-from replication._util.systemd import notify_ready
 from replication._util.toml import read_toml
+from replication.api.client import AsyncClient, ClientConfig
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, require_extra
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import run_service
-from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
 from replication.ui.notify.messages import NotificationBuilder, NotifySettings
 from replication.ui.notify.notifier import Notifier, create_services

@@ -20,16 +20,16 @@ from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
 from replication.api.messages import QuotaUsage, Refusal
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.ledger import quotas
-from replication.ledger.admission import split_evidence
-from replication.ledger.quotas import Part
-from replication.ledger.results import Outcome, Reason
-from replication.ledger.state import Payer, State
-from replication.ledger.validate import check_proposal
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
-from replication.schema.epochs import UpdateRules
-from replication.schema.records import PendingCall, Proposal
-from replication.schema.restrictions import Restriction
+from replication.protocol.ledger import quotas
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.quotas import Part
+from replication.protocol.ledger.results import Outcome, Reason
+from replication.protocol.ledger.state import Payer, State
+from replication.protocol.ledger.validate import check_proposal
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import PendingCall, Proposal
+from replication.protocol.schema.restrictions import Restriction
 
 MAX_PARTIES: Final = 8
 """The number of the largest users of each quota for which an operation is tried."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from replication.ledger.grant_table import NO_GRANTS, GrantTable
-from replication.ledger.state import State
 from replication.policy.evaluation import Evaluation
 from replication.policy.grants import apply_grants
-from replication.schema.grants import Grant
-from replication.schema.permits import PermitRequest
-from replication.schema.records import Disclosure
+from replication.protocol.ledger.grant_table import NO_GRANTS, GrantTable
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.permits import PermitRequest
+from replication.protocol.schema.records import Disclosure
 
 
 class GrantIndex:

@@ -10,7 +10,7 @@ proposal. If the early vote misses that block, the voter casts an ordinary vote 
 * Any other vote is repeated. Otherwise a coordinator could drop rejections until a nondeterministic policy approves.
 
 The voter therefore remembers an early vote until the proposal is too old to be committed
-(`ledger.validate.MAX_PROPOSAL_AGE_MS`). `MAX_EARLY_VOTES` bounds that memory.
+(`protocol.ledger.validate.MAX_PROPOSAL_AGE_MS`). `MAX_EARLY_VOTES` bounds that memory.
 
 A vote on a pending call follows from the voter's verdict on that permit request, or from approvers (§17.9).
 
@@ -33,29 +33,29 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
-from replication.crypto.keys import Signer
-from replication.ledger.admission import count_fitting, read_command
-from replication.ledger.application import VotingApplication
-from replication.ledger.execution import Execution
-from replication.ledger.quotas import longest_ballot
-from replication.ledger.results import Outcome, Reason, refused
-from replication.ledger.sizes import ballot_length
-from replication.ledger.state import OpenProposal
-from replication.ledger.totals import exceedable
-from replication.ledger.validate import (
+from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
+from replication.policy.approvers import follow_approvers, mandatory_groups
+from replication.protocol.crypto.keys import Signer
+from replication.protocol.ledger.admission import count_fitting, read_command
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.quotas import longest_ballot
+from replication.protocol.ledger.results import Outcome, Reason, refused
+from replication.protocol.ledger.sizes import ballot_length
+from replication.protocol.ledger.state import OpenProposal
+from replication.protocol.ledger.totals import exceedable
+from replication.protocol.ledger.validate import (
     MAX_PROPOSAL_AGE_MS,
     MAX_PROPOSAL_AHEAD_MS,
     check_ballot,
     check_vote,
     gets_early_votes,
 )
-from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
-from replication.ordering.application import Command
-from replication.ordering.limits import MAX_PENDING_PER_VOTER
-from replication.policy.approvers import follow_approvers, mandatory_groups
-from replication.schema.epochs import Checkpoint, UpdateRules
-from replication.schema.permits import VerdictValue
-from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
+from replication.protocol.ordering.application import Command
+from replication.protocol.ordering.limits import MAX_PENDING_PER_VOTER
+from replication.protocol.schema.epochs import Checkpoint, UpdateRules
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
 
 MAX_EARLY_VOTES: Final = 512
 """The maximum number of early votes on one proposer's uncommitted proposals. Honest load stays below this limit."""

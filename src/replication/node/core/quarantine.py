@@ -33,14 +33,15 @@ from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, VoteValue
-from replication.ledger.admission import split_evidence
-from replication.ledger.execution import Execution
-from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.node.core.call_counts import DEFAULT_MAX_CALLS, STORED_BYTES, CallCounts, Cause, CountedCall, CountRule
+from replication.node.storage.volume import headroom_bytes
 from replication.policy.approvers import groups_for
 from replication.policy.file.loading import PolicySet
-from replication.schema.permits import PermitRequest, proposed_request
-from replication.schema.records import (
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State
+from replication.protocol.schema.permits import PermitRequest, proposed_request
+from replication.protocol.schema.records import (
     ATTACK_MARK,
     Approval,
     DeviceSigned,
@@ -53,7 +54,6 @@ from replication.schema.records import (
     TallyCause,
     Vote,
 )
-from replication.storage.volume import headroom_bytes
 
 QUARANTINE: Final = "quarantine"
 RESTRICT: Final = "restrict"

@@ -34,21 +34,25 @@ from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.messages import ApproverPolicy
 from replication.consensus.model import VoteValue
-from replication.crypto.keys import Signer
 from replication.errors import OperatorError, PeerError, ReplicationError
-from replication.ledger.admission import count_fitting
-from replication.ledger.application import VotingApplication
-from replication.ledger.execution import Execution
-from replication.ledger.results import Outcome, Reason, refused
-from replication.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.node.core.grants import GrantIndex
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import QuarantinePolicy
-from replication.ordering.application import Command, CommandError
-from replication.ordering.batching import BatchTimer
-from replication.ordering.block_sync import BlockSync
-from replication.ordering.mempool import MempoolFullError
-from replication.ordering.messages import (
+from replication.node.storage.database import Write
+from replication.node.storage.evidence import Disclosures
+from replication.node.storage.retention import Retention
+from replication.node.storage.status_list_files import status_list_time_ms
+from replication.protocol.crypto.keys import Signer
+from replication.protocol.ledger.admission import count_fitting
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.results import Outcome, Reason, refused
+from replication.protocol.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
+from replication.protocol.ordering.application import Command, CommandError
+from replication.protocol.ordering.batching import BatchTimer
+from replication.protocol.ordering.block_sync import BlockSync
+from replication.protocol.ordering.mempool import MempoolFullError
+from replication.protocol.ordering.messages import (
     OFFER_BYTES,
     Heartbeat,
     Message,
@@ -56,11 +60,11 @@ from replication.ordering.messages import (
     is_worth_parsing,
     read_message,
 )
-from replication.ordering.pacemaker import ReplicaSettings
-from replication.ordering.replica import Committed, Replica, Restored, Send
-from replication.ordering.safety_rules import SafetyState
-from replication.schema.genesis import Genesis
-from replication.schema.records import (
+from replication.protocol.ordering.pacemaker import ReplicaSettings
+from replication.protocol.ordering.replica import Committed, Replica, Restored, Send
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import (
     MAX_ITEMS,
     Block,
     ChargeRequest,
@@ -77,11 +81,7 @@ from replication.schema.records import (
     SignedBatch,
     VerdictRoot,
 )
-from replication.schema.status_list import Hold
-from replication.storage.database import Write
-from replication.storage.evidence import Disclosures
-from replication.storage.retention import Retention
-from replication.storage.status_list_files import status_list_time_ms
+from replication.protocol.schema.status_list import Hold
 
 Ticket = Any
 Body = Close | Revoke | Receipt | ChargeRequest | Relay | VerdictRoot

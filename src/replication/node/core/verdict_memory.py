@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
-from replication.schema.secrets import has_masks
+from replication.protocol.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.protocol.schema.secrets import has_masks
 
 MAX_VERDICTS: Final = 16_384
 """The number of remembered verdicts at which older ones are evicted. They take about 7 MB."""

@@ -38,16 +38,16 @@ from replication._util.metrics import MetricDescription
 from replication._util.version import VERSION
 from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
-from replication.crypto.pki import expiry, lifetime
 from replication.node.core.call_counts import Cause
-from replication.node.core.permit_evaluator import PROBLEM_CAUSES
 from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
+from replication.node.permits.core.permit_evaluator import PROBLEM_CAUSES
+from replication.node.permits.verdicts.verdict_counts import VerdictCounts
 from replication.node.runtime.counters import MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
-from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.policy.file.format import LIMIT, RULE
-from replication.schema.permits import SHOWN_VALUES
+from replication.protocol.crypto.pki import expiry, lifetime
+from replication.protocol.schema.permits import SHOWN_VALUES
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 """The values of the `decision` label, which are also the names of the counts in `Summary`."""

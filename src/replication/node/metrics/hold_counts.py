@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Final
 
 from replication._util.codec import type_tag
-from replication.schema.status_list import Bucket, Hold, StatusList
+from replication.protocol.schema.status_list import Bucket, Hold, StatusList
 
 HELD_STATUSES: Final = ("restricted", "quarantined", "terminated")
 """The statuses that holds cause, from the mildest to the strictest."""

@@ -17,18 +17,18 @@ from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.ledger.state import HoldSummary, State
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
-from replication.node.rpc.status import field_error
+from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.node.runtime.quotas import READ_BATCH_SIZE
-from replication.node.verdicts.verdict_keeper import VerdictKeeper
-from replication.schema.records import evidence_text
+from replication.node.runtime.status import field_error
+from replication.protocol.ledger.state import HoldSummary, State
+from replication.protocol.schema.records import evidence_text
 
 if TYPE_CHECKING:
-    from replication.storage.database import Store
+    from replication.node.storage.database import Store
 
 MAX_LISTED_HOLDS: Final = 4
 """The number of holds that a list describes for one agent. An agent can have hundreds of restrictions."""

@@ -29,32 +29,34 @@ from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.crypto.roles import Role
 from replication.errors import VerificationError
-from replication.ledger.admission import split_evidence
-from replication.ledger.devices import statement_error
-from replication.ledger.grants import grant_proposal
-from replication.ledger.quotas import from_reserve
-from replication.ledger.results import Outcome, Reason
-from replication.ledger.state import State
-from replication.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
 from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
 from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
+from replication.node.permits.grant_responses import grants_after, grants_in_force, proposed_grants
 from replication.node.rpc import responses
 from replication.node.rpc.agent_service import require_current, require_family
-from replication.node.rpc.grant_responses import grants_after, grants_in_force, proposed_grants
 from replication.node.rpc.pinned_keys import PinnedKeys
-from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.status_list_service import StatusListService
 from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
-from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis
-from replication.schema.grants import GRANT, VALUE_FORM, value_in
-from replication.schema.records import (
+from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
+from replication.node.storage.database import ArchivedError, StoreDamagedError
+from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
+from replication.protocol.crypto.roles import Role
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ledger.devices import statement_error
+from replication.protocol.ledger.grants import grant_proposal
+from replication.protocol.ledger.quotas import from_reserve
+from replication.protocol.ledger.results import Outcome, Reason
+from replication.protocol.ledger.state import State
+from replication.protocol.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.grants import GRANT, VALUE_FORM, value_in
+from replication.protocol.schema.records import (
     STOP_PREFIX,
     AddDevice,
     Approval,
@@ -72,13 +74,11 @@ from replication.schema.records import (
     RevokeGrant,
     Signed,
 )
-from replication.schema.restrictions import restriction_error
-from replication.storage.database import ArchivedError, StoreDamagedError
-from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
-from replication.verify import verify_export
+from replication.protocol.schema.restrictions import restriction_error
+from replication.protocol.verify.export import verify_export
 
 if TYPE_CHECKING:
-    from replication.storage.database import Row, Store
+    from replication.node.storage.database import Row, Store
 
 T = TypeVar("T")
 _Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | RequestStop | RevokeGrant]

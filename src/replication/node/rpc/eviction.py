@@ -27,13 +27,13 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+from replication._util.host.memory import resident_bytes
 from replication._util.listener import ANONYMOUS, Capacity
-from replication._util.memory import resident_bytes
 from replication._util.tasks import wait_at_most
-from replication.crypto.roles import CertificateError
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.runtime.caller import Caller
 from replication.node.setup.memory import MemorySizes
+from replication.protocol.crypto.roles import CertificateError
 
 COUNT_SECONDS: Final = 0.1
 """The interval between counts of open files.

@@ -44,10 +44,10 @@ from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
-from replication.crypto.pki import check_certificate, load_chain, verified_path
-from replication.crypto.revocation import certificate_entries, revocation_entries
-from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Role
-from replication.node.rpc.status import (
+from replication.node.runtime import quotas
+from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
+from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
+from replication.node.runtime.status import (
     RequestRejectedError,
     RpcReason,
     abort,
@@ -55,10 +55,10 @@ from replication.node.rpc.status import (
     field_error,
     reason_for_field,
 )
-from replication.node.runtime import quotas
-from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
-from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.setup.directory import TlsFiles
+from replication.protocol.crypto.pki import check_certificate, load_chain, verified_path
+from replication.protocol.crypto.revocation import certificate_entries, revocation_entries
+from replication.protocol.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Role
 
 if TYPE_CHECKING:
     from replication.node.rpc.pinned_keys import PinnedKeys

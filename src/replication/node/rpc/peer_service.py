@@ -32,17 +32,17 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
-from replication.node.rpc.status import RequestRejectedError, RpcReason
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
+from replication.node.runtime.status import RequestRejectedError, RpcReason
 from replication.node.setup.voter_keys import VoterKeys
-from replication.ordering.messages import PROOF_BYTES
-from replication.storage.state_transfer import state_page
+from replication.node.storage.state_transfer import state_page
+from replication.protocol.ordering.messages import PROOF_BYTES
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
     from replication.node.runtime.driver import Driver
-    from replication.storage.database import Store
+    from replication.node.storage.database import Store
 
 
 UNVERIFIED_PEERS: Final = "unverified peers"

@@ -31,7 +31,7 @@ from replication._util.times import host_time_ms
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
-from replication.node.rpc.permit_service import PermitService
+from replication.node.permits.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NodeStoppingError

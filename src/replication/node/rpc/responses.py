@@ -22,15 +22,17 @@ from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
-from replication.crypto import keys
-from replication.ledger.state import HoldSummary, State
-from replication.node.rpc.grant_responses import grant_info, grant_offers
+from replication.node.permits.grant_responses import grant_info, grant_offers
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import PAGE_BYTES
 from replication.node.setup.tls_reload import CertificateReloader
+from replication.node.storage.database import Row, Store
+from replication.node.storage.volume import Volume
 from replication.policy.approvers import tool_of
-from replication.schema.epochs import Voter
-from replication.schema.records import (
+from replication.protocol.crypto import keys
+from replication.protocol.ledger.state import HoldSummary, State
+from replication.protocol.schema.epochs import Voter
+from replication.protocol.schema.records import (
     NO_EVIDENCE,
     CommittedBallot,
     CountedApproval,
@@ -47,9 +49,7 @@ from replication.schema.records import (
     Vote,
     evidence_text,
 )
-from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
-from replication.storage.database import Row, Store
-from replication.storage.volume import Volume
+from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 
 T = TypeVar("T")
 

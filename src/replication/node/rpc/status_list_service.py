@@ -23,8 +23,8 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import wait_at_most
 from replication.node.runtime.driver import Driver, NodeStoppingError
 from replication.node.runtime.quotas import CALLER, Account
-from replication.storage.status_list_files import StatusListFiles
-from replication.verify.status_list import HEAD_FILE
+from replication.node.storage.status_list_files import StatusListFiles
+from replication.protocol.verify.status_list import HEAD_FILE
 
 MAX_WAIT_SECONDS: Final = 30
 

@@ -21,11 +21,11 @@ from replication._util.metrics import MetricDescription
 from replication._util.names import is_id
 from replication._util.ratelimit import RateLimiter
 from replication.api.channels import CALL_ID_KEY, new_call_id
-from replication.crypto.roles import CertificateError
-from replication.ledger.execution import Execution
 from replication.node.runtime.caller import Context, caller_of
 from replication.node.runtime.quotas import LOG_LINE_BURST, LOG_LINES_PER_SECOND
-from replication.schema.records import TallyCause
+from replication.protocol.crypto.roles import CertificateError
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.schema.records import TallyCause
 
 disable_created_metrics()  # type: ignore[no-untyped-call]  # The `_created` series would double the size of a scrape.
 

@@ -32,7 +32,6 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError, ReplicationError
-from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
 from replication.node.core.verdict_memory import is_repeatable
 from replication.node.runtime.counters import Totals
@@ -40,14 +39,15 @@ from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
 from replication.node.setup.active_policy import ActivePolicy
+from replication.node.storage.database import Store
+from replication.node.storage.status_list_files import status_list_version
 from replication.policy.engine import EncodedCall, ProposalInput, released_hold, tool_patterns
 from replication.policy.evaluation import Answer, Evaluation
-from replication.schema.connections import CONNECT
-from replication.schema.epochs import Epoch
-from replication.schema.permits import proposed_request
-from replication.schema.records import Block, Commit, Proposal, QuorumCertificate
-from replication.storage.database import Store
-from replication.storage.status_list_files import status_list_version
+from replication.protocol.ledger.results import Outcome
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.permits import proposed_request
+from replication.protocol.schema.records import Block, Commit, Proposal, QuorumCertificate
 
 T = TypeVar("T")
 

@@ -21,21 +21,21 @@ from replication._util.times import host_time_ms
 from replication.api.messages import ArchiveHealth
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import OperatorError, PeerError, StorageError, VerificationError
-from replication.ledger.admission import split_evidence
 from replication.node.core.state_machine import NotSigningError
 from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.node.runtime.peers import PeerConnections
-from replication.ordering.mempool import MempoolFullError
-from replication.schema.epochs import Checkpoint
-from replication.schema.records import Proposal
-from replication.storage import checkpoints
-from replication.storage.archive_directory import ArchiveDirectory
-from replication.storage.database import Store
-from replication.storage.proofs import epoch_proofs, export_lines
-from replication.storage.scrubber import scrub
-from replication.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
-from replication.verify.epochs import EpochChain
-from replication.verify.errors import require
+from replication.node.storage import checkpoints
+from replication.node.storage.archive_directory import ArchiveDirectory
+from replication.node.storage.database import Store
+from replication.node.storage.proofs import epoch_proofs, export_lines
+from replication.node.storage.scrubber import scrub
+from replication.node.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
+from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ordering.mempool import MempoolFullError
+from replication.protocol.schema.epochs import Checkpoint
+from replication.protocol.schema.records import Proposal
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import require
 
 SCRUB_PAUSE_FACTOR: Final = 50
 """The pause after each step of the background integrity check, as a multiple of its duration (2% of one core)."""

@@ -34,11 +34,11 @@ from replication.api.key_proofs import (
     new_challenge,
     response_input,
 )
-from replication.crypto.keys import verify
 from replication.errors import PeerError
 from replication.node.setup.voter_keys import VoterKeys
-from replication.ordering.messages import MESSAGES, PROOF_BYTES, Message
-from replication.schema.records import Block, Commit, QuorumCertificate
+from replication.protocol.crypto.keys import verify
+from replication.protocol.ordering.messages import MESSAGES, PROOF_BYTES, Message
+from replication.protocol.schema.records import Block, Commit, QuorumCertificate
 from replication.v1 import peer_pb2
 
 MAX_BATCH_BYTES: Final = 1024 * 1024

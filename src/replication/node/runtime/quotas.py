@@ -23,7 +23,7 @@ wait or are rejected without affecting other callers.
 | Policy time | Fair queuing by proposer | Further evaluations wait (`policy_queue`) |
 
 Permit requests have their own quotas: see `permit_quotas`. Additional limits apply to peers:
-see `core.inbox`, `rpc.peer_service` and `ordering.limits`.
+see `core.inbox`, `rpc.peer_service` and `protocol.ordering.limits`.
 
 Responses have these maximum sizes:
 
@@ -48,7 +48,7 @@ from types import coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from replication.storage.database import Store
+    from replication.node.storage.database import Store
 from replication._util.ratelimit import FairQueue, RateLimiter
 from replication.node.core.inbox import BURST_MS, CPU_SHARE, MAX_PAUSE_SECONDS, Inbox
 
@@ -130,7 +130,8 @@ MAX_PENDING_WRITES: Final = 1024
 MAX_PENDING_WRITE_BYTES: Final = 4 * 1024 * 1024
 """The maximum size of the pending writes per caller and kind.
 
-This is a quarter of a voter's share of the mempool (`ordering.limits`), so that one operator cannot fill that share.
+This is a quarter of a voter's share of the mempool (`protocol.ordering.limits`), so that one operator cannot fill that
+share.
 """
 
 MAX_CACHED_WRITES: Final = 512

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.logs import rotate
-from replication.storage.volume import MIB, Volume, headroom_bytes
+from replication.node.storage.volume import MIB, Volume, headroom_bytes
 
 CHECK_SECONDS: Final = 1.0
 

@@ -31,7 +31,7 @@ from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import PolicyProcess
-from replication.schema.permits import PermitRequest, read_object
+from replication.protocol.schema.permits import PermitRequest, read_object
 
 if TYPE_CHECKING:
     from replication.policy.file.format import PolicyFile

@@ -50,15 +50,15 @@ from replication._util.files import (
 from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.api.renewal import is_joined
-from replication.crypto import pki
-from replication.crypto.keys import SigningKey
-from replication.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
-from replication.crypto.roles import CertificateMalformedError, Role
 from replication.errors import OperatorError, prefix_errors
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.policy.source_record import COPY_DIRECTORY
-from replication.schema.genesis import Genesis
-from replication.verify.genesis_file import load_genesis
+from replication.protocol.crypto import pki
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
+from replication.protocol.crypto.roles import CertificateMalformedError, Role
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.genesis_file import load_genesis
 
 
 class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
@@ -115,7 +115,7 @@ class TlsFiles:
         certificate: The node's TLS certificate in PEM format.
         key: The certificate's private key in PEM format.
         authorities: The trusted CA certificates in PEM format.
-        revoked: The entries of the revocation list (see `crypto.revocation`).
+        revoked: The entries of the revocation list (see `protocol.crypto.revocation`).
     """
 
     certificate: bytes

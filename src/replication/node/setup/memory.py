@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from replication._util.listener import MAX_CONNECTIONS, MAX_FLEET_CONNECTIONS
 from replication._util.toml import ConfigError
 from replication.node.setup.config import NodeConfig
-from replication.storage.volume import MIB
+from replication.node.storage.volume import MIB
 
 NODE_MIB: Final = 144
 """The fixed memory for the node's own process.

@@ -30,16 +30,6 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.shell import shell_quote
 from replication.api.credentials import POLL_SECONDS, FileStamps, file_stamps
 from replication.api.renewal import Renewer, expiry_warning_seconds, is_joined
-from replication.crypto.pki import (
-    certificate_to_pem,
-    check_ca_bundle,
-    check_certificate,
-    expiry,
-    issuing_ca,
-    lifetime,
-    load_chain,
-)
-from replication.crypto.roles import CertificateError, Identity, Role
 from replication.errors import OperatorError, prefix_errors
 from replication.node.setup.directory import (
     CheckedNodeDirectory,
@@ -49,7 +39,17 @@ from replication.node.setup.directory import (
     read_revoked,
     read_tls_files,
 )
-from replication.schema.secrets import mask_text
+from replication.protocol.crypto.pki import (
+    certificate_to_pem,
+    check_ca_bundle,
+    check_certificate,
+    expiry,
+    issuing_ca,
+    lifetime,
+    load_chain,
+)
+from replication.protocol.crypto.roles import CertificateError, Identity, Role
+from replication.protocol.schema.secrets import mask_text
 
 WARN_EVERY_SECONDS: Final = 86_400
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.key_proofs import Hello, hello_input, response_input
-from replication.crypto.keys import Signer, verify
-from replication.crypto.pki import fingerprint
-from replication.schema.epochs import Epoch
+from replication.protocol.crypto.keys import Signer, verify
+from replication.protocol.crypto.pki import fingerprint
+from replication.protocol.schema.epochs import Epoch
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication._util.turns import in_turns
 from replication.policy.checks.findings import Finding
-from replication.schema.call_details import shorten
-from replication.schema.grants import MAX_VALUE_BYTES
-from replication.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
-from replication.schema.secrets import mask_text
+from replication.protocol.schema.call_details import shorten
+from replication.protocol.schema.grants import MAX_VALUE_BYTES
+from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
+from replication.protocol.schema.secrets import mask_text
 
 MAX_NAME_BYTES: Final = 80
 MAX_TEXT_BYTES: Final = 300

@@ -19,13 +19,13 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript
 from replication._util.files import read_file
 from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
-from replication.policy.checks.documents import parse_literal
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.checks.labels import Labels
-from replication.policy.checks.origin import ORIGIN
+from replication.policy.checks.origin.check import ORIGIN
+from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.engine import PolicyError
-from replication.schema.secrets import mask_text
+from replication.protocol.schema.secrets import mask_text
 
 JUDGE: Final = "judge"
 """The name of the judge's check."""

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from agent_consensus.formats.tools import matches
 from replication._util.toml import reject_setting
-from replication.schema.connections import CONNECT
+from replication.protocol.schema.connections import CONNECT
 
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""

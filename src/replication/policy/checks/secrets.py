@@ -1,4 +1,4 @@
-"""The check of the recognized secrets in a call's arguments. `replication.schema.secrets` recognizes them."""
+"""The check of the recognized secrets in a call's arguments. `replication.protocol.schema.secrets` recognizes them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
-from replication.schema.secrets import find_secrets, hides_address, mask_text, mask_value, texts_of
+from replication.protocol.schema.secrets import find_secrets, hides_address, mask_text, mask_value, texts_of
 
 CHECK: Final = "secrets"
 

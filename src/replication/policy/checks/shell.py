@@ -38,7 +38,7 @@ from replication.policy.checks.shell_parser import (
 )
 from replication.policy.checks.shell_rules import SHELL, Risk, has_argument, program_name
 from replication.policy.checks.sql import inspect_sql
-from replication.schema.secrets import PRIVATE_KEY, find_secrets
+from replication.protocol.schema.secrets import PRIVATE_KEY, find_secrets
 
 _MAX_SEARCH_LENGTH: Final = 256
 _SOME_NAME: Final = f"{UNKNOWN}_"

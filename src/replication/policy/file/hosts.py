@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from replication._util.toml import reject_setting
-from replication.schema.connections import Destination
+from replication.protocol.schema.connections import Destination
 
 
 def require_host_entry(entry: str) -> None:

@@ -16,7 +16,7 @@ from replication._util.files import read_file
 from replication.policy.engine import PolicyError
 from replication.policy.file.document import Document, Keys
 from replication.policy.file.format import BUILT_IN_CHECKS, OTHER_WILDCARDS, PolicyFile, is_name
-from replication.schema.connections import CONNECT
+from replication.protocol.schema.connections import CONNECT
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 """The maximum size of one policy file."""

@@ -21,7 +21,7 @@ from replication.policy.checks.argument_checks import ArgumentChecks, takes_code
 from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
-from replication.policy.checks.origin import OriginCheck, Origins, naming_keys
+from replication.policy.checks.origin.check import OriginCheck, Origins, naming_keys
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import EncodedCall, PolicyInput, ProposalInput, ToolCallInput, import_function
 from replication.policy.evaluation import Answer, Evaluation

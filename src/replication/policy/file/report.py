@@ -11,9 +11,9 @@ from replication.policy.cel import short_text
 from replication.policy.checks.budget import InlineBudget, NeedsWorkerError, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.passages import Search, Source, quote_sources
+from replication.policy.checks.origin.passages import Search, Source, quote_sources
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
-from replication.schema.secrets import mask_text
+from replication.protocol.schema.secrets import mask_text
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
 

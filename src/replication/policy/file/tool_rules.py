@@ -10,7 +10,7 @@ from typing import Any, Final
 from agent_consensus.formats.tags import ValuePath
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.origin import naming_keys
+from replication.policy.checks.origin.check import naming_keys
 from replication.policy.evaluation import Diagnostic
 from replication.policy.file.format import RULE, as_rules
 from replication.policy.file.loading import LoadedFile

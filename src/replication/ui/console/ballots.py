@@ -9,8 +9,8 @@ from typing import Final
 from replication._util.codec import encode
 from replication.admin.doctor.groups import change_warnings
 from replication.api.messages import ProposalInfo
-from replication.schema.records import Approval
-from replication.schema.voting_rules import ruled_as
+from replication.protocol.schema.records import Approval
+from replication.protocol.schema.voting_rules import ruled_as
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser

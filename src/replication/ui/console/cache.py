@@ -25,18 +25,18 @@ from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.tasks import keep, wait_at_most
 from replication._util.times import host_time_ms
 from replication.api import messages
+from replication.api.client import AsyncClient, ClusterOverview, merge
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
-from replication.client import AsyncClient, ClusterOverview, merge
 from replication.consensus.approval import PERMIT
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
-from replication.schema.epochs import Epoch
-from replication.schema.voting_rules import ClusterRules
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
 from replication.ui.text.status import describe_awaited_approvals
-from replication.verify import EpochChain
 
 T = TypeVar("T")
 

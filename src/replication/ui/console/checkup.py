@@ -13,7 +13,7 @@ from typing import Final
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import THIS_CLIENT, Finding, Severity
-from replication.client import ClientConfig, Endpoint
+from replication.api.client import ClientConfig, Endpoint
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.doctor import examine_cluster
 from replication.ui.text.policies import policy_problems

@@ -19,7 +19,7 @@ from agent_consensus.formats.escape import Escaped, printable_json
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
 from replication.api import messages
-from replication.client import AsyncClient
+from replication.api.client import AsyncClient
 from replication.errors import NotFoundError, ReplicationError, UsageError
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache

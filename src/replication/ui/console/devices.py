@@ -25,9 +25,9 @@ from replication._util.codec import CanonicalStruct, MalformedError, decode, enc
 from replication._util.files import read_file, write_file
 from replication._util.times import host_time_ms
 from replication.api.messages import ApproverInfo, StatementInfo, SubmitStatementRequest
-from replication.crypto.keys import verify
 from replication.errors import OperatorError
-from replication.schema.records import (
+from replication.protocol.crypto.keys import verify
+from replication.protocol.schema.records import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,

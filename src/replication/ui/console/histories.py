@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.tasks import keep
-from replication.activity.history import value_history
+from replication.api.client import AsyncClient
 from replication.api.messages import ProposalInfo
-from replication.client import AsyncClient
 from replication.errors import ReplicationError
+from replication.ui.activity.history import value_history
 from replication.ui.text.agents import describe_history
 
 FIRST_WAIT_SECONDS: Final = 0.5

@@ -11,7 +11,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from replication.api.methods import OPERATORS
-from replication.crypto.pki import identity_from_certificate
+from replication.protocol.crypto.pki import identity_from_certificate
 from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.sessions import SessionStore, csrf_token
 

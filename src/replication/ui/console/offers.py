@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 
 from replication._util.codec import digest_of
 from replication.api.messages import ProposalInfo
-from replication.schema.grants import Grant
+from replication.protocol.schema.grants import Grant
 from replication.ui.text.grants import parse_end
 
 DEFAULT_DAYS: Final = 30

@@ -11,7 +11,7 @@ from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.quoting import quote
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.schema.records import FindingRecord
+from replication.protocol.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
 from replication.ui.text.calls import Call, render_connection, render_name

@@ -15,12 +15,12 @@ from typing import Final
 
 from agent_consensus.formats.names import account_of
 from replication._util.limits import parse_proposal_id
-from replication.activity.seen import SeenReader
 from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
-from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
+from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
+from replication.ui.activity.seen import SeenReader
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.text.status import approvals_needed, group_counts, has_chosen

@@ -21,14 +21,13 @@ import msgspec
 
 from replication._util.codec import MalformedError, decode, type_tag
 from replication._util.times import host_time_ms
+from replication.api.client import AsyncClient
 from replication.api.messages import AuditHead
-from replication.client import AsyncClient
 from replication.errors import ConflictError, OperatorError, ReplicationError, UnavailableError
-from replication.schema.genesis import Genesis
-from replication.schema.records import Commit, Header, QuorumCertificate
-from replication.verify import ExportReport
-from replication.verify.checkpoint import ExportedBlock
-from replication.verify.export import Export
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import Commit, Header, QuorumCertificate
+from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.export import Export, ExportReport
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -13,8 +13,8 @@ from base64 import b64decode
 import msgspec
 
 from replication.errors import VerificationError
-from replication.schema.genesis import parse_genesis
-from replication.verify import verify_export
+from replication.protocol.schema.genesis import parse_genesis
+from replication.protocol.verify.export import verify_export
 
 NICENESS = 10
 """The reduction of the process's priority, so that a node on the same host stays responsive."""

@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
-from replication.activity.outcomes import Call
+from replication.api.client import ClusterOverview
 from replication.api.messages import ApproverPolicy, FollowedGroup, Membership, ProposalInfo
-from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
-from replication.schema.permits import VerdictValue
-from replication.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
+from replication.ui.activity.outcomes import Call
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import Markup, join
 from replication.ui.text.calls import call_parts, render_call

@@ -14,7 +14,7 @@ from starlette.exceptions import HTTPException
 from replication._util.codec import CanonicalStruct, encode
 from replication.api.messages import ProposalInfo, SubmitStatementRequest, VoteValue
 from replication.errors import ReplicationError
-from replication.schema.records import ATTACK_MARK, Approval, DeviceSigned, Signature
+from replication.protocol.schema.records import ATTACK_MARK, Approval, DeviceSigned, Signature
 from replication.ui.console.ballots import are_identical, ballot_for
 from replication.ui.console.cache import MIN_REFRESH_SECONDS
 from replication.ui.console.context import Console, ConsoleUser

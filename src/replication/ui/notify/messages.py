@@ -28,8 +28,9 @@ from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
-from replication.schema.connections import CONNECT
-from replication.schema.records import FindingRecord
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.records import FindingRecord
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
     Call,
     cut,
@@ -45,7 +46,6 @@ from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.labels import label, word_for
 from replication.ui.text.review import collect_grounds
 from replication.ui.text.status import is_executed, is_superseded, no_quorum_reason, priority, state
-from replication.verify import EpochChain
 
 MAX_NOTIFICATIONS_PER_MESSAGE: Final = 10
 """The maximum number of notifications that one message shows in full.

@@ -31,8 +31,8 @@ import msgspec
 
 from replication._util.files import write_private
 from replication._util.times import host_time_ms
+from replication.api.client.async_client import AsyncClient
 from replication.api.messages import Membership, ProposalInfo
-from replication.client.async_client import AsyncClient
 from replication.consensus.approval import PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
 from replication.ui.notify.messages import (

@@ -13,13 +13,13 @@ from agent_consensus.formats.names import EVERY_TARGET, lineage
 from agent_consensus.formats.quoting import quote
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.activity.agents import Agent
-from replication.activity.calls import Call, CallPage
-from replication.activity.history import ValueHistory
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
 from replication.api.renewal import describe_seconds
-from replication.schema.permits import VerdictValue
-from replication.schema.records import ELLIPSIS, VerdictCode
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.records import ELLIPSIS, VerdictCode
+from replication.ui.activity.agents import Agent
+from replication.ui.activity.calls import Call, CallPage
+from replication.ui.activity.history import ValueHistory
 from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.grants import format_end
 from replication.ui.text.labels import label

@@ -21,8 +21,8 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
-from replication.schema.connections import CONNECT
-from replication.schema.epochs import (
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
     Approvable,
@@ -33,14 +33,14 @@ from replication.schema.epochs import (
     UpdateRules,
     Voter,
 )
-from replication.schema.grants import Grant, GrantScope
-from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
-from replication.schema.restrictions import Restriction
-from replication.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.schema.grants import Grant, GrantScope
+from replication.protocol.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import Call, approval_extent, render_agent, render_call, render_restriction
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
-from replication.verify import EpochChain
 
 NOT_SET: Final = "not set"
 

@@ -11,8 +11,8 @@ from replication._util.codec import MalformedError, decode, encode, type_tag
 from replication._util.plural import pluralize
 from replication.api.messages import EntryInfo
 from replication.errors import ResponseError
-from replication.schema.epochs import Approvable
-from replication.schema.records import (
+from replication.protocol.schema.epochs import Approvable
+from replication.protocol.schema.records import (
     AddDevice,
     Approval,
     ApprovedChange,
@@ -39,12 +39,12 @@ from replication.schema.records import (
     Vote,
     seconds,
 )
+from replication.protocol.verify.checkpoint import ExportedBlock, StateLine
+from replication.protocol.verify.errors import read
+from replication.protocol.verify.export import Export
 from replication.ui.text.calls import render_name, render_restriction
 from replication.ui.text.describe import describe_change, describe_target, device_text, fingerprint
 from replication.ui.text.labels import label
-from replication.verify.checkpoint import ExportedBlock, StateLine
-from replication.verify.errors import read
-from replication.verify.export import Export
 
 HISTORY_EVENT_TYPES = ("governance", "equivocation")
 """The entry types that a report needs from the whole audit log, even if it covers only the newest entries."""

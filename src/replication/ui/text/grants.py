@@ -10,9 +10,9 @@ from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
 from replication.api.messages import GrantInfo, GrantOffer
 from replication.errors import UsageError
-from replication.schema.connections import CONNECT
-from replication.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
-from replication.schema.records import ELLIPSIS
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
+from replication.protocol.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_name, render_value
 
 _LAST_MS: Final = 253_402_300_799_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from replication._util.plural import pluralize
-from replication.schema.genesis import Genesis
-from replication.schema.recovery import Recovery
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.recovery import Recovery
 
 RELEASE_COMMAND: Final = "acp propose release '*' --seen 1"
 """The command that ends a successor's initial restriction, and no carried hold."""

@@ -15,7 +15,7 @@ from typing import Final
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.grouping import group_by_key
 from replication.api.messages import VerdictInfo
-from replication.schema.records import FindingRecord, Passage
+from replication.protocol.schema.records import FindingRecord, Passage
 from replication.ui.text.calls import render_name
 from replication.ui.text.findings import MISSING_FINDINGS, UNQUOTED, describe_cause, describe_omissions, quote_shortened
 

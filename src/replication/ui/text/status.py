@@ -29,10 +29,10 @@ from replication.api.messages import (
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.policy.approvers import groups_for
-from replication.schema.grants import GRANT
-from replication.schema.records import TallyCause
-from replication.schema.status_list import count_trust_domains
-from replication.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.schema.grants import GRANT
+from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.status_list import count_trust_domains
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50

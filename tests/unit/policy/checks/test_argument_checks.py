@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from agent_consensus._discovery import dev_directory
 from replication.api.credentials import credential_paths
-from replication.crypto.roles import Role
+from replication.enforcer.sidecar.tokens import TokenStore
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.checks.argument_checks import ArgumentChecks
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
-from replication.sidecar.tokens import TokenStore
+from replication.protocol.crypto.roles import Role
 
 VAULT = "/home/me/projects/vault"
 CHECKS = ArgumentChecks([VAULT])

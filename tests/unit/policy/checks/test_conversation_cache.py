@@ -6,11 +6,11 @@ import gc
 import tracemalloc
 
 import pytest
-from tests.support.conversations import TRUSTING, Entries, declared, labeling, ran, transcript_of, user
+from tests.support.policy.conversations import TRUSTING, Entries, declared, labeling, ran, transcript_of, user
 
-from replication.policy.checks import conversation_cache
-from replication.policy.checks.conversation import Conversation
-from replication.policy.checks.conversation_cache import MIN_CHARGE_BYTES, ConversationCache, Owner
+from replication.policy.checks.origin import conversation_cache
+from replication.policy.checks.origin.conversation import Conversation
+from replication.policy.checks.origin.conversation_cache import MIN_CHARGE_BYTES, ConversationCache, Owner
 
 POLICY = labeling(TRUSTING + "tools.lookup = { reads = true, trusted = true }")
 WORDS = [f"w{number}" for number in range(2000)]

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.conversations import Entries, inspect, labeling, ran, transcript_of
+from tests.support.policy.conversations import Entries, inspect, labeling, ran, transcript_of
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
-from replication.evaluation.traces import ReplayedCall
-from replication.evaluation.unmatched import unmatched_paths
 from replication.policy.checks.budget import TooComplexError
+from replication.ui.evaluation.traces import ReplayedCall
+from replication.ui.evaluation.unmatched import unmatched_paths
 
 POLICY = """
 [tools.update]

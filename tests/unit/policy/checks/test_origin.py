@@ -10,13 +10,13 @@ import pytest
 import yaml
 from hypothesis import example, given
 from hypothesis import strategies as st
-from tests.support.conversations import TRUSTING, Entries, declared, inspect, ran, user
+from tests.support.policy.conversations import TRUSTING, Entries, declared, inspect, ran, user
 
 from agent_consensus.collection.content import mcp_result
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import MAX_STEPS, TooComplexError
-from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS, MAX_READ_CHARACTERS
-from replication.policy.checks.origin import CHANGED, NO_CONTROL_VALUE, UNLABELED, OriginCheck
+from replication.policy.checks.origin.check import CHANGED, NO_CONTROL_VALUE, UNLABELED, OriginCheck
+from replication.policy.checks.origin.conversation import MAX_ENTRY_CHARACTERS, MAX_READ_CHARACTERS
 
 POLICY = """
 user = "trusted"

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import pytest
 from tests.docs.pages import DOCS
-from tests.support.conversations import Entries, ran, transcript_of, user
-from tests.support.evaluations import encoded_call, evaluate_now
+from tests.support.policy.conversations import Entries, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from replication.policy.evaluation import Answer
 from replication.policy.file.loading import parse_policy

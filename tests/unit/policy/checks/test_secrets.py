@@ -7,9 +7,9 @@ from base64 import b64encode
 from typing import Any
 
 import pytest
-from tests.support.conversations import TRUSTING
-from tests.support.evaluations import encoded_call, evaluate_now
-from tests.support.sample_secrets import KEY, SECRETS, TOKEN, shows_secret
+from tests.support.policy.conversations import TRUSTING
+from tests.support.policy.evaluations import encoded_call, evaluate_now
+from tests.support.protocol.sample_secrets import KEY, SECRETS, TOKEN, shows_secret
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.values import encode_arguments
@@ -18,7 +18,7 @@ from replication.policy.checks.secrets import check_secrets
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.schema.secrets import find_secrets
+from replication.protocol.schema.secrets import find_secrets
 
 API = "https://api.github.com/user"
 HEADERS = {"Authorization": f"Bearer {TOKEN}", "Accept": "application/vnd.github+json"}

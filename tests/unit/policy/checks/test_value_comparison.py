@@ -7,7 +7,7 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.conversations import TRUSTING, inspect, ran, user
+from tests.support.policy.conversations import TRUSTING, inspect, ran, user
 
 POLICY = TRUSTING + "[tools.act]\ncontent = []\n"
 UNTRUSTED = ran("web", "anything")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.conversations import TRUSTING, Entries, ran, transcript_of, user
-from tests.support.evaluations import encoded_call, evaluate_now
+from tests.support.policy.conversations import TRUSTING, Entries, ran, transcript_of, user
+from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication.policy.evaluation import Answer, Evaluation

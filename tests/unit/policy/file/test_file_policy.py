@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
-from tests.support.conversations import TRUSTING
-from tests.support.evaluations import encoded_call, evaluate_now
+from tests.support.policy.conversations import TRUSTING
+from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy import Finding

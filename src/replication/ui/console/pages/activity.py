@@ -19,9 +19,10 @@ from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import encode_name
 from replication._util.grouping import group_by_key
 from replication._util.times import host_time_ms, parse_time
-from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.errors import ReplicationError, UsageError
-from replication.schema.permits import VerdictValue
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.verify.epochs import EpochChain
+from replication.ui.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
@@ -30,7 +31,6 @@ from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
 from replication.ui.text.calls import call_lines, preview_call, render_name
 from replication.ui.text.findings import ShownFindings, render_findings
 from replication.ui.text.labels import label, tone
-from replication.verify import EpochChain
 
 PAGE_SIZE: Final = 50
 CHART_BARS: Final = 60

@@ -18,11 +18,11 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, encode_name,
 from agent_consensus.results import AgentStatus
 from replication._util.codec import digest_of
 from replication._util.limits import MAX_TEXT
-from replication.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
-from replication.activity.calls import CallFilter, CallPage, list_calls
-from replication.client import new_request_id
+from replication.api.client import new_request_id
 from replication.consensus.holds import RELEASE
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
+from replication.ui.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
+from replication.ui.activity.calls import CallFilter, CallPage, list_calls
 from replication.ui.console.context import Console
 from replication.ui.html import moment
 from replication.ui.text import agents as agent_text

@@ -14,10 +14,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication.activity.calls import CallFilter, list_calls
-from replication.activity.voters import VoterPanel
 from replication.api import messages
 from replication.errors import ReplicationError
+from replication.ui.activity.calls import CallFilter, list_calls
+from replication.ui.activity.voters import VoterPanel
 from replication.ui.console.charts import AgreementMatrix, agreement_matrix, matrix_of_cases
 from replication.ui.console.checkup import Checkup
 from replication.ui.console.context import Console

@@ -14,8 +14,8 @@ from starlette.routing import Route
 
 from replication._util.limits import parse_proposal_id
 from replication.api.messages import ListGrantsRequest, ProposalInfo
-from replication.schema.grants import MAX_GRANT_DAYS
-from replication.schema.records import RequestGrant, RevokeGrant
+from replication.protocol.schema.grants import MAX_GRANT_DAYS
+from replication.protocol.schema.records import RequestGrant, RevokeGrant
 from replication.ui.console import offers
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console

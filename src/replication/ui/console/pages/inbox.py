@@ -19,7 +19,7 @@ from starlette.routing import Route
 
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.schema.records import MAX_QUOTED_REASON
+from replication.protocol.schema.records import MAX_QUOTED_REASON
 from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from replication._util.times import host_time_ms
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.schema.grants import Grant
+from replication.protocol.schema.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS

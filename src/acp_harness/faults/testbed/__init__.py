@@ -1,0 +1,1 @@
+"""The cluster into which a scenario injects faults."""

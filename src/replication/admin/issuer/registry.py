@@ -1,0 +1,147 @@
+"""The issuer's record of each name: its role, its key, and its latest token.
+
+The records are in SQLite, so that `acp admin issuer` can change them while the service runs. Every change reads and
+writes a record in one exclusive transaction. Of two hosts that race to use a token, only the first finds it unused.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+from replication._util.codec import CanonicalStruct, Digest, Name, Number, decode, encode
+from replication.admin.enrollment.join_request import JoinRequest
+from replication.admin.issuer.errors import IssuerError
+from replication.protocol.crypto.roles import Role
+
+LOCK_SECONDS: Final = 10.0
+"""The time to wait for another transaction."""
+
+_SCHEMA: Final = "CREATE TABLE IF NOT EXISTS names (name TEXT PRIMARY KEY, token TEXT UNIQUE, record BLOB NOT NULL)"
+
+
+class Grant(CanonicalStruct, frozen=True):
+    """The issuer's record of a token. It does not contain the secret.
+
+    Attributes:
+        lookup_key: The digest of the token's secret.
+        digest: The digest of the whole token.
+        expires_ms: The time after which the token is refused if it is unused.
+        agents: The agents that the name gets when the token is used.
+        may_replace: Whether the token may displace the key that the name already has.
+        is_used: Whether the token is bound to the record's key.
+        readmitted_key: The digest of one more key that may use the token, or an empty string.
+    """
+
+    lookup_key: Digest
+    digest: Digest
+    expires_ms: Number
+    agents: tuple[str, ...] = ()
+    may_replace: bool = False
+    is_used: bool = False
+    readmitted_key: str = ""
+
+
+class Workload(CanonicalStruct, frozen=True):
+    """The Kubernetes pods that share a name.
+
+    Attributes:
+        service_account: The pods' service account, as NAMESPACE/NAME.
+        oidc_url: The URL below which their Kubernetes cluster publishes its OpenID Connect discovery document.
+    """
+
+    service_account: str
+    oidc_url: str
+
+
+class Record(CanonicalStruct, frozen=True):
+    """The issuer's record of a name.
+
+    Attributes:
+        name: The name.
+        role: The role.
+        grant: The latest token for the name, if there is one.
+        request: The join request of the host that holds the name, or None until a host has joined.
+        agents: The agents in the holder's TLS certificate.
+        is_offline: Whether the root CA issued a certificate for the name before the issuer existed.
+        proposal_id: The latest proposal that the issuer made for the holder, or an empty string.
+        certificate_expires_ms: The expiry of the latest TLS certificate that the issuer gave the holder, or 0.
+        epoch: The number of the latest epoch at the time when the holder used its token.
+        predecessor: The join request of the member that the holder is to replace. It can renew while it is a member.
+        workload: The pods that hold the name in place of one host, or None.
+    """
+
+    name: Name
+    role: Role
+    grant: Grant | None = None
+    request: JoinRequest | None = None
+    agents: tuple[str, ...] = ()
+    is_offline: bool = False
+    proposal_id: str = ""
+    certificate_expires_ms: Number = 0
+    epoch: Number = 0
+    predecessor: JoinRequest | None = None
+    workload: Workload | None = None
+
+
+class Registry:
+    """The records, within one transaction. Create instances with `open_registry`."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+
+    def get(self, name: str) -> Record | None:
+        """Return the record of a name, or None."""
+        return next(self._select("SELECT record FROM names WHERE name = ?", name), None)
+
+    def by_token(self, lookup_key: str) -> Record | None:
+        """Return the record whose latest token has this `Token.lookup_key`, or None."""
+        return next(self._select("SELECT record FROM names WHERE token = ?", lookup_key), None)
+
+    def records(self) -> list[Record]:
+        """Return all records, sorted by name."""
+        return list(self._select("SELECT record FROM names ORDER BY name"))
+
+    def put(self, record: Record) -> None:
+        """Add or replace the record of a name."""
+        lookup_key = None if record.grant is None else record.grant.lookup_key
+        self._connection.execute("REPLACE INTO names VALUES (?, ?, ?)", (record.name, lookup_key, encode(record)))
+
+    def delete(self, name: str) -> None:
+        """Delete the record of a name."""
+        self._connection.execute("DELETE FROM names WHERE name = ?", (name,))
+
+    def _select(self, query: str, *values: str) -> Iterator[Record]:
+        return (decode(row[0], Record) for row in self._connection.execute(query, values).fetchall())
+
+
+def create_registry(file: Path) -> None:
+    """Create an empty registry, unless the file already has one."""
+    file.touch(mode=0o600)
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute(_SCHEMA)
+
+
+@contextmanager
+def open_registry(file: Path, *, writes: bool = False) -> Iterator[Registry]:
+    """Open a transaction, which is committed durably if the `with` block ends without an error.
+
+    With `writes`, no other process can write until the block ends. That lock also protects the issuer's other files.
+
+    Raises:
+        IssuerError: The registry is missing, damaged or locked for too long.
+    """
+    try:
+        uri = f"{file.absolute().as_uri()}?mode=rw"  # A missing registry must not become an empty registry.
+        with closing(sqlite3.connect(uri, timeout=LOCK_SECONDS, isolation_level=None, uri=True)) as connection:
+            connection.execute("PRAGMA synchronous = EXTRA")  # A power loss must not make a used token unused.
+            connection.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
+            yield Registry(connection)
+            connection.execute("COMMIT")
+    except sqlite3.Error as error:
+        raise IssuerError(
+            f"Cannot use {file}: {error}. Check its owner and the free disk space, or restore it from a backup."
+        ) from error

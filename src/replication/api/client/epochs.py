@@ -1,0 +1,101 @@
+"""The epochs that a client has verified, from which it takes the voters' names, addresses and keys.
+
+A client follows the membership in three steps:
+
+1. A node ends each call with the revision of its epoch (`replication.api.channels.EPOCH_REVISION_KEY`).
+2. If that revision is new, the client fetches the epoch proofs from the same node, and verifies them.
+3. The client stores the proofs in `epochs.json`, beside its genesis file. Its next start begins with those voters.
+
+The revision is only a hint. A false revision cannot change the voters. It adds one request to each call to that node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Self
+
+from replication._util.files import atomic_write
+from replication.api.credentials import FileStamps, file_stamps
+from replication.api.messages import EpochPage, ListEpochsRequest
+from replication.errors import ReplicationError
+from replication.protocol.verify.epochs import EpochChain, read_epoch_proofs
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class KnownEpochs:
+    """A client's chain of verified epochs, with its copy on disk. All processes that use a directory share that copy.
+
+    Attributes:
+        chain: The verified epochs. The client extends this object in place.
+        genesis_file: The file beside which the epochs are stored, or None to keep them only in memory.
+    """
+
+    chain: EpochChain
+    genesis_file: Path | None = None
+    _synced: tuple[FileStamps, int] | None = None
+    """The version of the file and the number of proofs in `chain` when the two last matched."""
+
+    @classmethod
+    def load(cls, genesis_file: Path) -> Self:
+        """Read a genesis file and the epochs that are stored beside it.
+
+        Raises:
+            OperatorError: A file is unreadable, forged or from another cluster.
+        """
+        stamps = file_stamps(genesis_file.with_name(EPOCHS_FILE))
+        chain = load_epochs(genesis_file.parent, load_genesis(genesis_file))
+        return cls(chain, genesis_file.absolute(), (stamps, len(chain.proofs)))
+
+    def copy(self) -> Self:
+        """Return a copy for one client, because a chain is not thread-safe."""
+        return replace(self, chain=self.chain.copy())
+
+    def sync(self) -> EpochChain:
+        """Store new epochs, adopt those that another process has stored, and return `chain`.
+
+        Without a change, this costs one system call.
+
+        Writers need no lock. If a shorter chain replaces a longer one, the longer one's writer notices the change here.
+        A failure is logged once, because the client still works with the epochs in its memory.
+        """
+        if self.genesis_file is None:
+            return self.chain
+        file = self.genesis_file.with_name(EPOCHS_FILE)
+        stamps = file_stamps(file)
+        if self._synced == (stamps, len(self.chain.proofs)):
+            return self.chain
+        try:
+            stored = load_epochs(file.parent, load_genesis(self.genesis_file))
+            require(stored.genesis.cluster == self.chain.genesis.cluster, f"{file.parent} now has another cluster")
+            self.chain.learn(stored)
+            if stored.learn(self.chain):
+                with atomic_write(file) as stream:
+                    os.fchmod(stream.fileno(), 0o644)  # If root runs a command, the directory's owner must still read.
+                    stream.write(stored.text)
+        except (ReplicationError, OSError) as error:
+            _log.warning("Cannot store the current voters, so the next start may not find them: %s", error)
+        self._synced = stamps, len(self.chain.proofs)
+        return self.chain
+
+
+async def fetch_epochs(chain: EpochChain, send: Callable[[ListEpochsRequest], Awaitable[EpochPage]]) -> None:
+    """Extend a chain with the epochs that it lacks. `send` returns a node's response to a request.
+
+    Raises:
+        VerificationError: The node sent an invalid epoch proof.
+    """
+    while True:
+        from_epoch = chain.latest.number
+        page = await send(ListEpochsRequest(from_epoch))
+        if not page.proofs:
+            return
+        if chain.latest.number == from_epoch:  # No concurrent call has extended the chain.
+            chain.follow(read_epoch_proofs(page.proofs))

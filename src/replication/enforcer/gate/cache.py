@@ -1,0 +1,225 @@
+"""The status list cache on a host, and the check of the age of a status list.
+
+`acp sidecar` writes the cache directory, and gates read it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from replication._util.host.descriptors import file_version, opened, try_lock
+from replication.errors import OperatorError
+from replication.protocol.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
+
+KEEP_SECONDS: Final = 3600
+"""The time for which a file is kept after the head file stops referring to it.
+
+Readers and HTTP caches may still use an older head file.
+"""
+
+MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
+"""The total size of unreferenced files above which the oldest are deleted early, so that they cannot fill the disk."""
+
+MAX_WAIT_SECONDS: Final = 900
+"""The longest time that operators are told to wait for a false time to pass. A clock repair ends all grants."""
+
+
+class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
+    """This host has no usable status list, so its gates block all agents.
+
+    The status list is missing, too old or dated in the future, or it could not be written.
+
+    Check that `acp sidecar` (or `acp up`) is running and can write to its directory, and that the host's clock
+    is correct. The exception's `cause` attribute is "missing", "stale", "ahead" or "unwritable".
+    """
+
+    CAUSES: Final = ("missing", "stale", "ahead", "unwritable")
+
+    def __init__(self, cause: str, message: str) -> None:
+        super().__init__(message)
+        self.cause = cause
+
+
+class StatusListLockedError(OperatorError, reason="STATUS_LIST_LOCKED"):
+    """Another process is already writing the status list to the directory.
+
+    Run one `acp service publish` per directory. A second `acp sidecar` stands by instead of failing.
+    """
+
+
+def wall_ms() -> float:
+    """Return the host's wall-clock time in milliseconds since the Unix epoch."""
+    return time.time() * 1000
+
+
+def age_seconds(report: StatusListReport) -> float:
+    """Return the age of a verified status list in seconds, by the host's clock."""
+    return (wall_ms() - report.time_ms) / 1000
+
+
+def require_fresh(report: StatusListReport) -> None:
+    """Check that a status list is neither older than the voting rules allow nor dated in the future.
+
+    Raises:
+        StatusListUnusableError: The status list is too old, or too far ahead of the host's clock.
+    """
+    rules = report.epoch.rules
+    age = age_seconds(report)
+    # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound behind
+    # them.
+    if -age > 2 * rules.max_clock_skew_ms / 1000:
+        raise ahead_error(-age, "this host's")
+    if not report.time_ms:
+        raise StatusListUnusableError("stale", "a clock repair has voided the status list. Wait for the next one")
+    if age > rules.max_status_list_age_ms / 1000:
+        raise StatusListUnusableError(
+            "stale",
+            f"the status list is {age:.0f} s old, and the limit is {rules.max_status_list_age_ms / 1000:g} s. Check "
+            "the log of acp sidecar, the output of acp doctor, and this host's clock",
+        )
+
+
+def ahead_error(seconds: float, whose: str) -> StatusListUnusableError:
+    """Return the error for a status list that is dated in the future. Its first sentence is followed by the fix."""
+    fix = f"wait {seconds:.0f} seconds" if seconds <= MAX_WAIT_SECONDS else "run `acp admin repair-clock`"
+    return StatusListUnusableError(
+        "ahead",
+        f"the status list is {seconds:.0f} s ahead of {whose} clock. Correct the clocks of this host and of the nodes. "
+        f"If the problem remains, {fix}",
+    )
+
+
+def preference(report: StatusListReport) -> tuple[int, int, bool, int]:
+    """Return a sort key that is greater for the status list that a host should keep.
+
+    A later block always wins. Of two lists for the same block, which have the same content, a usable one wins.
+    Otherwise a list with a false time would block the agents of an idle cluster even after the nodes had forgotten it.
+    """
+    epoch, height, time_ms = report.rank
+    try:
+        require_fresh(report)
+    except StatusListUnusableError:
+        return epoch, height, False, time_ms
+    return epoch, height, True, time_ms
+
+
+def _read_regular_file(path: Path, limit: int) -> bytes:
+    """Return up to `limit` bytes of a file. A FIFO, a device or a leased file raises OSError and never blocks."""
+    with opened(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY) as descriptor:
+        metadata = os.fstat(descriptor)
+        if not stat.S_ISREG(metadata.st_mode):
+            raise OSError(errno.EINVAL, "Not a regular file")
+        with os.fdopen(descriptor, "rb", closefd=False) as file:
+            return file.read(min(metadata.st_size, limit))
+
+
+class StatusListCache:
+    """A directory of status list files that every user can read, regardless of the umask."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._written: dict[str, object] = {}
+        """The version of each file that the head file refers to."""
+        self._retired: dict[str, tuple[float, int]] = {}
+        """The time at which each unreferenced file was retired, and its size, oldest first."""
+        self._retired_bytes = 0
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a cached status list file.
+
+        If the file's name contains a digest, the content is checked against that digest.
+
+        Raises:
+            StatusListUnusableError: The file is missing or unreadable.
+            VerificationError: The content does not match the digest.
+        """
+        try:
+            raw = _read_regular_file(self.path / name, max_bytes(name))
+        except OSError as error:
+            advice = "Check that acp sidecar (or acp up) is running for this directory, and read its log"
+            raise StatusListUnusableError(
+                "missing", f"cannot read {self.path / name}: {error.strerror}. {advice}"
+            ) from error
+        return raw if name == HEAD_FILE else check_file(name, raw)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Create the directory if necessary, and hold its writer lock.
+
+        Raises:
+            StatusListLockedError: Another process holds the lock.
+            OSError: The directory cannot be created or locked.
+        """
+        for directory in reversed((self.path, *self.path.parents)):
+            if not directory.exists():
+                directory.mkdir(exist_ok=True)
+                directory.chmod(0o755)
+        # Lock a private file. Any agent could lock the directory itself, and so prevent the writer from starting.
+        with os.fdopen(os.open(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+            if not try_lock(lock):
+                raise StatusListLockedError(
+                    f"Another process is already writing the status list to {self.path}. Run one process, and "
+                    "give it all the source addresses."
+                )
+            self._written = {path.name: () for path in self.path.iterdir() if IMMUTABLE_FILE.fullmatch(path.name)}
+            yield
+
+    def write(self, head: bytes, files: Mapping[str, bytes]) -> None:
+        """Write a status list to the cache directory.
+
+        Only missing or modified files are written. The head file, which refers to the other files, is written last.
+
+        Raises:
+            StatusListUnusableError: A write failed. The head file is then removed, so that gates block all agents.
+        """
+        try:
+            for name, raw in files.items():
+                if self._written.get(name, ()) != file_version(f"{self.path}/{name}"):
+                    self._replace(name, raw)
+                    self._written[name] = file_version(f"{self.path}/{name}")
+            self._replace(HEAD_FILE, head)
+            self._retire(files, KEEP_SECONDS)
+        except OSError as error:
+            with suppress(OSError):  # The new status list may block an agent that the old one allows.
+                (self.path / HEAD_FILE).unlink(missing_ok=True)
+                self._retire({*files, *(name for name in self._written if name.startswith("epochs"))}, 0)
+            raise StatusListUnusableError(
+                "unwritable", f"cannot write the status list to {self.path}: {error.strerror}"
+            ) from error
+
+    def _replace(self, name: str, raw: bytes) -> None:
+        draft = self.path / ".draft"
+        draft.unlink(missing_ok=True)  # An attacker may have left a symbolic link here.
+        with draft.open("xb") as file:
+            os.fchmod(file.fileno(), 0o644)
+            file.write(raw)
+            # The record of retired keys must survive a power failure. All other files are verified when they are read,
+            # and can be fetched again.
+            if name.startswith("epochs"):
+                file.flush()
+                os.fsync(file.fileno())
+        draft.replace(self.path / name)
+
+    def _retire(self, referenced: Collection[str], keep_seconds: float) -> None:
+        now_ms = 1000 * time.monotonic()
+        for name in self._written:
+            self._retired_bytes -= self._retired.pop(name, (0, 0))[1]
+        for name in self._written.keys() - referenced:
+            del self._written[name]
+            if version := file_version(f"{self.path}/{name}"):
+                self._retired[name] = now_ms, version[1]
+                self._retired_bytes += version[1]
+        while self._retired:
+            name, (since_ms, size) = next(iter(self._retired.items()))
+            if now_ms - since_ms < 1000 * keep_seconds and self._retired_bytes <= MAX_RETIRED_BYTES:
+                break
+            (self.path / name).unlink(missing_ok=True)
+            del self._retired[name]
+            self._retired_bytes -= size

@@ -1,0 +1,318 @@
+"""The gate: a local check of whether an agent may run, based on the cached status list."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name, is_agent, lineage
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.results import AgentStatus
+from replication._util.grouping import group_by_key
+from replication._util.host.descriptors import file_version
+from replication.enforcer.gate.cache import StatusListCache, age_seconds, preference, require_fresh
+from replication.errors import AgentBlockedError, OperatorError, ReplicationError
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.status_list import (
+    HEAD_FILE,
+    StatusListReport,
+    file_name,
+    read_bucket,
+    read_digests,
+    read_head,
+    verify_head,
+)
+
+HOST_DIRECTORY: Final = Path("/etc/acp")
+"""The directory with the genesis file and the status list cache of the sidecar that systemd runs."""
+
+MAX_CACHED_RESULTS: Final = 10_000
+"""The maximum number of results that are cached per status list. The cache is bounded because agents choose names."""
+
+MAX_NAMED_HOLDS: Final = 16
+"""The maximum number of holds that a message or an HTTP header lists. An agent can have hundreds of restrictions."""
+
+
+STATUS_BY_ACTION: Final = {
+    "restrict": AgentStatus.RESTRICTED,
+    "quarantine": AgentStatus.QUARANTINED,
+    "terminate": AgentStatus.TERMINATED,
+}
+"""The status of an agent, by the action of the strictest hold on the agent or on a parent."""
+
+
+@dataclass(frozen=True, slots=True)
+class GateResult:
+    """The result of checking an agent at a `Gate`."""
+
+    agent: str
+    """The name of the agent that was checked."""
+    status: AgentStatus
+    """The agent's status."""
+    reason: str
+    """A human-readable explanation of the status."""
+    holds: tuple[Hold, ...] = ()
+    """The holds on the agent and on its parents, strictest first.
+
+    Among equally strict holds, the agent's own holds come first, followed by those of the nearest parent.
+
+    Each hold has a `proposal_id`, an `action`, a `target` and the `time_ms` of its decision.
+    """
+    restrictions: tuple[Restriction, ...] = ()
+    """The restrictions on the agent and on its parents. Each has the tool patterns `deny` and `review`."""
+
+    @property
+    def allowed(self) -> bool:
+        """Whether the agent may run. A restricted agent may run within its `restrictions`."""
+        return self.status is AgentStatus.ACTIVE or self.status is AgentStatus.RESTRICTED
+
+    def restriction_on(self, tool: str) -> VerdictValue | None:
+        """Return the combined effect of the agent's restrictions on one tool.
+
+        Voters apply restrictions to permit requests. Use this method for a tool that runs without a permit, after
+        checking `allowed`.
+
+        Args:
+            tool: The name of the tool.
+
+        Returns:
+            `"deny"` if the tool must not run, `"review"` if it may run only with a permit that approvers have granted,
+            or None if no restriction matches the tool.
+        """
+        name = tool_name(tool)
+        if any(restriction.denies(name) for restriction in self.restrictions):
+            return VerdictValue.DENY
+        if any(restriction.reviews(name) for restriction in self.restrictions):
+            return VerdictValue.REVIEW
+        return None
+
+
+@dataclass(slots=True)
+class _Contents:
+    """The parsed files and the cached results of one version of the status list."""
+
+    root: str
+    digests: tuple[str, ...]
+    buckets: dict[str, dict[str, list[Hold]] | Split]
+    results: dict[str, GateResult] = field(default_factory=dict)
+
+
+def default_cache(directory: Path, genesis: Genesis) -> Path:
+    """Return the status list cache for the readers of a directory. A gate verifies either cache in the same way."""
+    own = directory / "gate"
+    with suppress(OperatorError, OSError):
+        if not own.exists() and load_genesis(HOST_DIRECTORY / "genesis.json").cluster == genesis.cluster:
+            return HOST_DIRECTORY / "gate"
+    return own
+
+
+class Gate:
+    """A local check of whether an agent may run.
+
+    The gate reads the status list from a directory that `acp sidecar` (or `acp up`) keeps up to date, and
+    verifies it against the genesis file. It makes no network calls, and threads can share one instance.
+
+    An agent's status is determined by the strictest hold on the agent or on any of its parents. All restrictions apply
+    together. Voters apply them to permits, and `GateResult.restriction_on` applies them to any other tool call.
+
+    The gate fails closed: it blocks every agent if the status list is missing, invalid or too old.
+
+    Example:
+        ```python
+        from replication import Gate
+        from replication.errors import AgentBlockedError
+
+        gate = Gate.from_directory("demo")
+        try:
+            gate.require("crew-7/researcher")
+        except AgentBlockedError as error:
+            print(error.result.status, error.result.reason)
+        ```
+
+    Attributes:
+        genesis: The genesis file that the gate trusts.
+    """
+
+    def __init__(self, genesis: Genesis, directory: str | Path) -> None:
+        """Create a gate that reads the status list from a directory.
+
+        Args:
+            genesis: The cluster's genesis file, from `replication.verify.load_genesis`.
+            directory: The directory to which `acp sidecar` writes the status list.
+        """
+        self.genesis = genesis
+        self._directory = StatusListCache(Path(directory))
+        self._head_path = os.fspath(self._directory.path / HEAD_FILE)
+        # Each of these attributes is replaced as a whole, so that no thread sees a partial update.
+        self._epochs = "", EpochChain(genesis)
+        self._head: tuple[object, StatusListReport] | None = None
+        self._contents = _Contents("", (), {})
+
+    @classmethod
+    def from_directory(cls, directory: str | Path) -> Gate:
+        """Create a gate from a cluster directory, such as the one that `acp up` maintains.
+
+        Args:
+            directory: A directory that contains `genesis.json` and the status list cache `gate/`. Without `gate/`,
+                the gate reads the cache of this host's `acp-sidecar` service, if that follows the same cluster.
+
+        Returns:
+            The gate.
+
+        Raises:
+            OperatorError: The genesis file is missing or invalid.
+        """
+        genesis = load_genesis(Path(directory) / "genesis.json")
+        return cls(genesis, default_cache(Path(directory), genesis))
+
+    def check(self, agent: str) -> GateResult:
+        """Return the status of an agent.
+
+        This method does not raise. If the status cannot be verified, the result blocks the agent.
+
+        Args:
+            agent: The name of the agent, such as `agent-7` or `crew-7/researcher`.
+
+        Returns:
+            The agent's status, with the holds that cause it.
+        """
+        if not is_agent(agent):
+            return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent name is invalid: it must be {AGENT_FORM}")
+        return self._check(agent)
+
+    def check_all(self) -> GateResult:
+        """Return the agent status that results from cluster-wide holds, whose target is `*` (every agent).
+
+        Returns:
+            The result for the name `*`. Its status is unverifiable if the status list is unusable.
+        """
+        return self._check(EVERY_TARGET)
+
+    def require(self, agent: str) -> GateResult:
+        """Check that an agent may run.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The result of the check. Call its `restriction_on` before running a tool without a permit.
+
+        Raises:
+            AgentBlockedError: The agent is quarantined or terminated, or its status cannot be verified.
+        """
+        result = self.check(agent)
+        if not result.allowed:
+            raise AgentBlockedError(result)
+        return result
+
+    def voters(self) -> Epoch:
+        """Return the current epoch, according to the verified status list.
+
+        Returns:
+            The epoch, with its voters and voting rules.
+
+        Raises:
+            OperatorError: The status list is missing or too old.
+            VerificationError: The status list is invalid.
+        """
+        return self._fresh_report().epoch
+
+    def age_seconds(self) -> float | None:
+        """Return the age of the status list that the last check used.
+
+        Returns:
+            The age in seconds, or None if the gate has not verified a status list yet.
+        """
+        return None if self._head is None else age_seconds(self._head[1])
+
+    def _check(self, name: str) -> GateResult:
+        try:
+            contents = self._contents_of(self._fresh_report().root)
+            result = contents.results.get(name)
+            if result is None:
+                if len(contents.results) >= MAX_CACHED_RESULTS:
+                    contents.results.clear()
+                result = result_for(name, partial(self._holds, contents))
+                contents.results[name] = result
+        except ReplicationError as error:
+            return GateResult(name, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}")
+        return result
+
+    def _fresh_report(self) -> StatusListReport:
+        # Take the version before reading the file, so that the next check notices a concurrent update.
+        version = file_version(self._head_path)
+        head = self._head
+        if head is None or version is None or version != head[0]:
+            report = self._read_head()
+            head = version, report if head is None or preference(report) > preference(head[1]) else head[1]
+            self._head = head
+        require_fresh(head[1])
+        return head[1]
+
+    def _read_head(self) -> StatusListReport:
+        head = read_head(self._directory.read(HEAD_FILE))
+        (digest, epochs) = self._epochs
+        if head.epochs != digest:
+            epochs = epochs.copy()
+            epochs.learn(EpochChain.read(self._directory.read(file_name("epochs", head.epochs)), self.genesis))
+            self._epochs = head.epochs, epochs
+        return verify_head(head, epochs)
+
+    def _contents_of(self, root: str) -> _Contents:
+        contents = self._contents
+        if contents.root != root:
+            digests = read_digests(self._directory.read(file_name("digests", root)))
+            unchanged = {digest: contents.buckets[digest] for digest in digests if digest in contents.buckets}
+            contents = _Contents(root, digests, unchanged)
+            self._contents = contents
+        return contents
+
+    def _holds(self, contents: _Contents, name: str) -> list[Hold]:
+        digest = contents.digests[bucket_of(name)]
+        depth = 0
+        while isinstance(bucket := self._bucket(contents, digest), Split):
+            digest = bucket.branches[branch_of(name, depth)]
+            depth = depth + 1
+        return bucket.get(name, [])
+
+    def _bucket(self, contents: _Contents, digest: str) -> dict[str, list[Hold]] | Split:
+        if digest not in contents.buckets:
+            bucket = read_bucket(self._directory.read(file_name("bucket", digest)))
+            contents.buckets[digest] = bucket if isinstance(bucket, Split) else _by_target(bucket)
+        return contents.buckets[digest]
+
+
+def result_for(name: str, holds_on: Callable[[str], Iterable[Hold]]) -> GateResult:
+    """Return the status of an agent, given a function that returns the holds on exactly one target."""
+    holds = strictest_first(hold for target in lineage(name) for hold in holds_on(target))
+    if not holds:
+        return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
+    status = STATUS_BY_ACTION[holds[0].action]
+    restrictions = tuple(hold.restriction for hold in holds if hold.restriction is not None)
+    return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
+
+
+def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:
+    return group_by_key((item.target, item) for item in items if isinstance(item, Hold))
+
+
+def _describe_holds(name: str, holds: tuple[Hold, ...]) -> str:
+    labels = {name: "it", EVERY_TARGET: "every agent"}
+    listed = holds[:MAX_NAMED_HOLDS]
+    omitted = len(holds) - len(listed)
+    parts = [
+        f"{hold.proposal_id} decided to {hold.action} {labels.get(hold.target) or decode_name(hold.target)}"
+        for hold in listed
+    ]
+    return " and ".join(parts) + (f" ({omitted} more not shown)" if omitted else "")

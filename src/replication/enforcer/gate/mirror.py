@@ -1,0 +1,67 @@
+"""A web server for a published status list, for hosts and containers that have no other web server."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from http import HTTPStatus
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from replication._util.listener import MAX_FLEET_CONNECTIONS, connection_limit, listen_at
+from replication.protocol.verify.status_list import HEAD_FILE, IMMUTABLE_FILE
+
+if TYPE_CHECKING:
+    from replication._util.http import Message, Receive, Send
+
+KEEP_ALIVE_SECONDS: Final = 30
+"""How long a connection may stay idle. A sidecar polls more often, so it keeps one connection."""
+
+Response = tuple[HTTPStatus, dict[str, str], bytes]
+
+
+def respond(directory: Path, method: str, path: str, cached_etag: str) -> Response:
+    """Return the status, headers and body for a request. Only the files of the status list are served."""
+    name = path.removeprefix("/")
+    if method not in ("GET", "HEAD"):
+        return HTTPStatus.METHOD_NOT_ALLOWED, {"allow": "GET, HEAD"}, b""
+    if name != HEAD_FILE and not IMMUTABLE_FILE.fullmatch(name):
+        return HTTPStatus.NOT_FOUND, {}, b""
+    try:
+        body = (directory / name).read_bytes()
+    except FileNotFoundError:
+        return HTTPStatus.NOT_FOUND, {}, b""
+    headers = {"content-type": "application/json", "content-length": str(len(body))}
+    if name != HEAD_FILE:
+        return HTTPStatus.OK, headers | {"cache-control": "max-age=3600, immutable"}, body
+    # Truncate the digest. With the full digest as the ETag, a sidecar would mistake this mirror for a node and expect
+    # it to support long polling.
+    validators = {"etag": f'"{sha256(body).hexdigest()[:32]}"', "cache-control": "no-cache"}
+    if cached_etag == validators["etag"]:
+        return HTTPStatus.NOT_MODIFIED, validators, b""
+    return HTTPStatus.OK, headers | validators, body
+
+
+async def serve_mirror(address: str, directory: Path) -> None:
+    """Serve the status list in `directory` until the task is canceled.
+
+    Raises:
+        ListenError: The address cannot be used.
+    """
+    from replication._util.http import connection_of, serve_http
+
+    async def application(scope: Message, _: Receive, send: Send) -> None:
+        cached_etag = dict(scope["headers"]).get(b"if-none-match", b"").decode("latin-1")
+        status, headers, body = respond(directory, scope["method"], scope["path"], cached_etag)
+        if status < HTTPStatus.BAD_REQUEST:
+            connection_of(scope).mark_used((scope["client"] or ("",))[0])
+        encoded = [(key.encode(), value.encode()) for key, value in headers.items()]
+        await send({"type": "http.response.start", "status": status.value, "headers": encoded})
+        await send({"type": "http.response.body", "body": body})
+
+    with listen_at(address, "--listen") as listener:
+        await serve_http(
+            application,
+            listener,
+            keep_alive_seconds=KEEP_ALIVE_SECONDS,
+            connections=connection_limit(MAX_FLEET_CONNECTIONS),
+        )

@@ -1,0 +1,206 @@
+"""The sources of status list files: web servers, nodes and the local cache directory.
+
+No source is trusted. The caller verifies every file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import suppress
+from hashlib import sha256
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
+from replication.enforcer.gate.cache import StatusListCache
+from replication.errors import CallerError, PeerError, VerificationError
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.status_list import HEAD_FILE, max_bytes
+
+if TYPE_CHECKING:
+    import httpx2
+
+    from replication.api.client import AsyncClient
+
+WAIT_SECONDS: Final = 15
+"""The time for which a node may delay a long-polling request for an unchanged head file."""
+
+REQUEST_SECONDS: Final = 10
+"""The time limit of a request, in addition to any long-polling delay. It covers the whole response."""
+
+ETAG_SECONDS: Final = 1.0
+"""The resolution of a typical web server's ETags.
+
+Web servers derive an ETag from a file's size and its modification time in whole seconds. Two head files that are
+written in the same second can therefore have the same ETag.
+"""
+
+
+class SourceError(PeerError, reason="STATUS_LIST_SOURCE_FAILED"):
+    """A web server or node did not return a requested status list file.
+
+    Check the source's address, and that `acp service publish` keeps the source up to date. The other sources are still
+    used.
+    """
+
+
+class StatusListSource:
+    """A source of unverified status list files."""
+
+    name: str
+    """The name of the source in logs and metrics."""
+    long_polls = False
+    """Whether the source delays a request for the head file until that file changes."""
+
+    async def get(self, name: str) -> bytes:
+        """Return the content of a status list file, or raise a `ReplicationError`."""
+        raise NotImplementedError
+
+    async def reset(self) -> None:
+        """Close the source's connections, and make the next request download the file even if it is unchanged."""
+
+
+class DirectorySource(StatusListSource):
+    """A source that reads the status list files that an earlier run left in the cache directory."""
+
+    def __init__(self, directory: StatusListCache) -> None:
+        self.name = str(directory.path)
+        self._directory = directory
+
+    async def get(self, name: str) -> bytes:
+        return self._directory.read(name)
+
+
+class NodeSource(StatusListSource):
+    """A source that fetches status list files from one node over gRPC."""
+
+    long_polls = True
+
+    def __init__(self, client: AsyncClient, voter: str) -> None:
+        self.name = voter
+        self._client = client
+        self._head = b""
+
+    async def get(self, name: str) -> bytes:
+        digest = sha256(self._head).hexdigest() if name == HEAD_FILE else ""
+        raw = await self._client.get_status_list_file(
+            name, digest, 1000 * WAIT_SECONDS, node=self.name or None, timeout_seconds=WAIT_SECONDS + REQUEST_SECONDS
+        )
+        _require_size(name, raw)
+        if name == HEAD_FILE:
+            self._head = raw
+        return raw
+
+    async def reset(self) -> None:
+        self._head = b""
+
+
+def node_sources(client: AsyncClient, known: EpochChain) -> list[StatusListSource]:
+    """Return a status list source for each node that a client calls, after the client has learned the epochs `known`.
+
+    A cached status list can prove newer voters than the client has stored.
+    """
+    with suppress(VerificationError):  # `StatusListSync` then rejects and reports the lists of the other history.
+        client.epoch_chain().learn(known)
+    return [NodeSource(client, voter) for voter in dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints)]
+
+
+class WebSource(StatusListSource):
+    """A source that fetches status list files from a web server, with conditional requests and persistent connections.
+
+    Redirects are not followed, so that a mirror cannot direct a fleet of hosts at a third party.
+
+    Raises:
+        CallerError: `url` is not the http or https URL of a directory.
+    """
+
+    def __init__(self, url: str) -> None:
+        # Imported here because it takes about 0.1 s, and many users of this module fetch only from nodes.
+        import httpx2
+
+        try:
+            parts = urlsplit(url.removesuffix(HEAD_FILE).rstrip("/"))
+            parts.port  # noqa: B018  # Raises ValueError for an invalid port.
+            has_host = parts.scheme in ("http", "https") and parts.hostname
+            if not has_host or set(url) & set("@?# ") or not url.isascii():
+                raise ValueError(url)
+            httpx2.URL(parts.geturl())
+        except (ValueError, httpx2.InvalidURL):
+            raise CallerError(
+                f"{url!r:.200} is not a valid status list URL. Use the URL of its directory, such as "
+                "https://lists.example/acp, without a user name or a query."
+            ) from None
+        self.name = parts.geturl()
+        # Keep only one idle connection, because a mirror may serve thousands of hosts.
+        limits = httpx2.Limits(max_keepalive_connections=1, keepalive_expiry=None)
+        self._transport = httpx2.AsyncHTTPTransport(tls_context(uses_tls=parts.scheme == "https"), limits=limits)
+        self._forget_head()
+
+    async def reset(self) -> None:
+        self._forget_head()
+        await self._transport.aclose()
+
+    async def get(self, name: str) -> bytes:
+        import httpx2
+
+        requested_at = time.monotonic()
+        is_conditional = name == HEAD_FILE and self._is_etag_reliable
+        conditions = [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % WAIT_SECONDS)] if is_conditional else []
+        try:
+            async with asyncio.timeout(REQUEST_SECONDS + WAIT_SECONDS * (is_conditional and self.long_polls)):
+                response, body = await self._request(name, conditions)
+        except (OSError, UnicodeError, httpx2.TransportError) as error:
+            problem = "the request timed out" if isinstance(error, TimeoutError) else str(error) or repr(error)
+            raise SourceError(f"cannot fetch {name}: {problem:.200}") from error
+        _require_size(name, body)
+        if is_conditional and response.status_code == HTTPStatus.NOT_MODIFIED:
+            return self._head
+        if response.status_code != HTTPStatus.OK:
+            raise SourceError(f"cannot fetch {name}: HTTP {response.status_code}")
+        if name == HEAD_FILE:
+            headers = {key.lower(): value for key, value in response.headers.raw}
+            self._remember_head(body, headers.get(b"etag", b""), requested_at)
+        return body
+
+    def _forget_head(self) -> None:
+        self._head = b""
+        self._etag = b""
+        self._etag_since = math.inf
+        self._is_etag_reliable = False
+
+    def _remember_head(self, head: bytes, etag: bytes, requested_at: float) -> None:
+        if etag != self._etag:
+            self._etag_since = time.monotonic()
+        self._head = head
+        self._etag = etag
+        # Nodes use the file's digest as its ETag, and they support long polling.
+        self.long_polls = etag == b'"%b"' % sha256(head).hexdigest().encode()
+        # Any other ETag is reliable only for a head file that was fetched after the second in which the ETag appeared.
+        self._is_etag_reliable = self.long_polls or (bool(etag) and requested_at - self._etag_since >= ETAG_SECONDS)
+
+    async def _request(self, name: str, conditions: list[tuple[bytes, bytes]]) -> tuple[httpx2.Response, bytes]:
+        """Request a file, and retry if a reused connection fails: the server may have closed it while it was idle."""
+        import httpx2
+
+        is_new_connection = False
+
+        def on_connect() -> None:
+            nonlocal is_new_connection
+            is_new_connection = True
+
+        headers = [*((key.encode(), value.encode()) for key, value in REQUEST_HEADERS.items()), *conditions]
+        request = httpx2.Request("GET", f"{self.name}/{name}", headers=headers)
+        while True:
+            try:
+                return await fetch(self._transport, request, max_bytes(name) + 1, on_connect)
+            except (httpx2.NetworkError, httpx2.RemoteProtocolError):
+                if is_new_connection:
+                    raise
+
+
+def _require_size(name: str, content: bytes) -> None:
+    if len(content) > max_bytes(name):
+        raise SourceError(f"{name} is larger than {max_bytes(name)} bytes")

@@ -1,0 +1,308 @@
+"""Downloads the status list from several sources concurrently, and keeps the newest version that verifies.
+
+Each source has its own task, and a version is used only when all its files have arrived. A source that is slow,
+outdated or compromised therefore delays no other source. Publishers, agent hosts, executors and `acp doctor` all use
+this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from replication._util.codec import encode
+from replication._util.ratelimit import RateLimiter
+from replication._util.tasks import run_together
+from replication.enforcer.gate.cache import (
+    StatusListCache,
+    StatusListUnusableError,
+    age_seconds,
+    preference,
+    require_fresh,
+)
+from replication.enforcer.gate.sources import DirectorySource, StatusListSource
+from replication.errors import CallerError, ReplicationError
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.status_list import Item, PendingAction, Split
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.status_list import (
+    HEAD_FILE,
+    StatusListReport,
+    check_file,
+    file_name,
+    read_bucket,
+    read_digests,
+    read_head,
+    verify_head,
+)
+
+POLL_SECONDS: Final = 2.0
+"""The interval between requests to a source that has failed or does not support long polling.
+
+If the cluster's attestation interval is shorter, that interval is used.
+"""
+
+HEADS_PER_SECOND: Final = 4
+"""The sustained rate of head file requests to a source that supports long polling.
+
+Isolated decisions arrive immediately. During a burst of decisions, several decisions share one update.
+"""
+HEADS_BURST: Final = 100
+"""The number of head file requests to one source that may exceed the sustained rate."""
+
+MAX_CONCURRENT_FETCHES: Final = 4
+"""The maximum number of concurrent downloads from one source."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Progress:
+    """The download state of one source, including its last verified status list and its last error."""
+
+    source: StatusListSource
+    report: StatusListReport | None = None
+    problem: str = ""
+    logged: set[type[Exception]] = field(default_factory=set)
+    head: bytes = b""
+    epochs: tuple[str, bytes, EpochChain] | None = None
+    files: dict[str, bytes] = field(default_factory=dict)
+    """The verified files of an incomplete status list. The next attempt fetches only the remaining files."""
+
+
+class StatusListSync:
+    """The newest verified status list, kept in memory and optionally in a cache directory.
+
+    Args:
+        genesis: The genesis file of the cluster.
+        directory: The cache directory that gates read, or None to keep the status list in memory only.
+        pin: An epoch as NUMBER:DIGEST, as printed by `acp status --epoch-pin`. A status list is accepted only if its
+            epoch proofs include this epoch, so keys that were retired earlier cannot forge one.
+
+    Raises:
+        CallerError: `pin` is malformed.
+    """
+
+    def __init__(self, genesis: Genesis, directory: Path | None = None, pin: str = "") -> None:
+        if pin and not re.fullmatch(r"[0-9]{1,15}:[0-9a-f]{64}", pin):
+            raise CallerError(f"{pin!r:.100} is not a valid epoch. Use NUMBER:DIGEST, from acp status --epoch-pin.")
+        self.known = EpochChain(genesis)
+        self.report: StatusListReport | None = None
+        self.sources: dict[str, Progress] = {}
+        self.changed = asyncio.Event()
+        """An event that is set whenever a source returns a new status list that verifies."""
+        self._pin = pin or self.known.pins[0]
+        self._directory = None if directory is None else StatusListCache(directory)
+        self._files: dict[str, bytes] = {}
+        self._items: dict[str, list[Item | Split]] = {}
+        """The relevant items of each bucket file: pending actions, and branches to fetch."""
+        self._unwritten: StatusListUnusableError | None = None
+        self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
+
+    def due(self) -> Iterator[PendingAction]:
+        """Return the approved actions that await execution, according to the newest status list.
+
+        The age of the status list is not checked.
+        """
+        return (item for items in self._items.values() for item in items if isinstance(item, PendingAction))
+
+    def problem(self) -> StatusListUnusableError | None:
+        """Return the reason why the status list must not be used now, or None if it is usable."""
+        if self.report is None:
+            return StatusListUnusableError("missing", "no source has returned a valid status list")
+        try:
+            require_fresh(self.report)
+        except StatusListUnusableError as error:
+            return error
+        return self._unwritten
+
+    async def run(self, sources: Callable[[], Iterable[StatusListSource]]) -> None:
+        """Keep the status list up to date until the task is canceled.
+
+        Args:
+            sources: A function that returns the current sources. It is called periodically, because voters change.
+
+        Raises:
+            StatusListLockedError: Another process is writing to the cache directory.
+            OSError: The cache directory cannot be created or locked.
+        """
+        tasks: dict[str, asyncio.Task[None]] = {}
+        cause: str | None = None
+        with nullcontext() if self._directory is None else self._directory.locked():
+            await self.restore()
+            async with asyncio.TaskGroup() as group:
+                while True:
+                    wanted = {source.name: source for source in sources()}
+                    for name in tasks.keys() - wanted:
+                        tasks.pop(name).cancel()
+                        del self.sources[name]
+                    for name in sorted(wanted.keys() - tasks):
+                        self.sources[name] = Progress(wanted[name])
+                        tasks[name] = group.create_task(self._follow(self.sources[name]))
+                    await asyncio.sleep(POLL_SECONDS)
+                    cause = self._log_change(cause)
+
+    async def restore(self) -> None:
+        """Load the status list from the cache directory, so that no source can roll it back after a restart."""
+        if self._directory is None:
+            return
+        for path in self._directory.path.glob(file_name("epochs", "*")):  # Even if the head file is lost.
+            with suppress(ReplicationError):
+                self.known.learn(self._read_epochs(self._directory.read(path.name)))
+        with suppress(ReplicationError):
+            await self.pull(Progress(DirectorySource(self._directory)))
+
+    async def pull(self, progress: Progress) -> StatusListReport:
+        """Fetch the status list from one source, and keep it if it is the newest.
+
+        Returns:
+            The verification report of the source's status list.
+
+        Raises:
+            ReplicationError: The source failed, or its status list is invalid.
+        """
+        raw = await progress.source.get(HEAD_FILE)
+        if progress.report is not None and raw == progress.head:
+            return progress.report
+        head = read_head(raw)
+        name = file_name("epochs", head.epochs)
+        if progress.epochs is None or progress.epochs[0] != name:
+            text = check_file(name, await progress.source.get(name))
+            progress.epochs = name, text, self._read_epochs(text)
+        _, text, epochs = progress.epochs
+        # Verify with the source's own epoch proofs, as a newly started gate will.
+        report = verify_head(head, epochs)
+        self.known.learn(epochs)
+        if self._is_newest(report):
+            items = await self._fetch_list(progress, report.root)
+            if self._is_newest(report):  # Another source may have delivered a newer version meanwhile.
+                self._keep(encode(head), report, {name: text, **progress.files}, items)
+        progress.head = raw
+        progress.report = report
+        progress.files = {}
+        self.changed.set()
+        return report
+
+    def _read_epochs(self, raw: bytes) -> EpochChain:
+        epochs = EpochChain.read(raw, self.known.genesis)
+        require(epochs.text == raw, "the epoch proofs file is not in canonical form")
+        require(self._pin in epochs.pins, f"the epoch proofs do not lead to --epoch {self._pin}")
+        return epochs
+
+    def _is_newest(self, report: StatusListReport) -> bool:
+        """Return whether a status list should replace the current one."""
+        is_current = report.epoch.number == self.known.latest.number
+        return is_current and (self.report is None or preference(report) >= preference(self.report))
+
+    async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
+        """Download all files of the status list whose root digest is `root` into `progress.files`.
+
+        The result maps the name of each bucket file to the items that `_relevant_items` selects from it.
+        """
+        index = file_name("digests", root)
+        await self._fetch(progress, [index])
+        digests = list(read_digests(progress.files[index]))
+        items = dict[str, list[Item | Split]]()
+        earlier = progress.files
+        progress.files = {index: progress.files[index]}
+        while names := {file_name("bucket", digest) for digest in digests} - items.keys():
+            progress.files |= {name: earlier[name] for name in names if name in earlier}
+            await self._fetch(progress, names)
+            for name in names:
+                items[name] = self._items[name] if name in self._items else _relevant_items(progress.files[name])
+            digests = [
+                digest for name in names for item in items[name] if isinstance(item, Split) for digest in item.branches
+            ]
+        return items
+
+    async def _fetch(self, progress: Progress, names: Iterable[str]) -> None:
+        progress.files |= {name: self._files[name] for name in names if name in self._files}
+        missing = sorted(name for name in names if name not in progress.files)
+
+        async def fetch_some() -> None:
+            while missing:
+                name = missing.pop()
+                progress.files[name] = check_file(name, await progress.source.get(name))
+
+        await run_together(fetch_some() for _ in missing[:MAX_CONCURRENT_FETCHES])
+
+    def _keep(
+        self, head: bytes, report: StatusListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
+    ) -> None:
+        is_known = self.report is not None and (self.report.root, self.report.rank) == (report.root, report.rank)
+        if is_known and self._unwritten is None:
+            return
+        self.report = report
+        self._files = files
+        self._items = items
+        self._unwritten = None
+        try:
+            if self._directory is not None:
+                self._directory.write(head, files)
+        except StatusListUnusableError as error:
+            self._unwritten = error
+            raise
+
+    async def _follow(self, progress: Progress) -> None:
+        source = progress.source
+        try:
+            while True:
+                started_at = time.monotonic()
+                previous_head = progress.head
+                await self._attempt(progress)
+                poll_seconds = min(POLL_SECONDS, self.known.latest.rules.attestation_interval_ms / 1000)
+                if source.long_polls and progress.head != previous_head:
+                    await asyncio.sleep(self._pacer.reserve(source.name, time.monotonic()))
+                else:
+                    await asyncio.sleep(poll_seconds - (0 if progress.problem else time.monotonic() - started_at))
+        finally:
+            await source.reset()
+
+    async def _attempt(self, progress: Progress) -> None:
+        try:
+            await self.pull(progress)
+        except Exception as error:  # Includes unexpected errors: one source must not stop the others.
+            # Log each error class once: a mirror cannot flood the log, and an early HTTP 404 cannot hide a wrong
+            # --epoch.
+            if type(error) not in progress.logged:
+                progress.logged.add(type(error))
+                _log.warning("cannot get the status list from %s: %.300s", progress.source.name, error)
+            progress.problem = str(error) or repr(error)
+            await progress.source.reset()
+        else:
+            if progress.problem:
+                _log.info("%s is serving the status list again", progress.source.name)
+            progress.problem = ""
+            progress.logged = set()
+
+    def _log_change(self, before: str | None) -> str:
+        """Log a message if the status list has become usable or unusable.
+
+        Returns the reason why the status list is unusable, or an empty string if it is usable.
+        """
+        problem = self.problem()
+        names = ", ".join(sorted(self.sources))
+        if problem is not None and problem.cause != before:
+            _log.error("the status list from %s is unusable, so gates block all agents: %s", names, problem)
+        elif problem is None and before != "" and self.report is not None:
+            _log.info("the status list from %s is up to date (%.0f s old)", names, age_seconds(self.report))
+        return "" if problem is None else problem.cause
+
+
+def _relevant_items(bucket: bytes) -> list[Item | Split]:
+    """Parse one bucket file of the status list, and return the items that need further processing.
+
+    These are the pending actions and the references to child buckets.
+    """
+    content = read_bucket(bucket)
+    if isinstance(content, Split):
+        return [content]
+    return [item for item in content if isinstance(item, PendingAction)]

@@ -1,0 +1,203 @@
+"""An enforcer's requests about calls that need the ledger: submitting, waiting for and withdrawing them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import Struct, structs
+
+from replication._util.codec import decode, encode
+from replication._util.tasks import cancel_all, ignore_error, keep
+from replication.api import messages
+from replication.api.client.config import Endpoint
+from replication.api.client.transport import Transport, hedged
+from replication.api.messages import ApprovalStatus, Decision
+from replication.consensus.approval import APPROVER
+from replication.errors import InvalidArgumentError, ReplicationError
+from replication.protocol.schema.epochs import Epoch, Voter
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.records import MAX_REASON, TallyCause
+from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.permits import check_approval, check_charge
+
+APPROVAL_REQUEST_SECONDS: Final = 5.0
+"""The time limit of one voter's RequestApproval or WithdrawApproval call, apart from the requested wait."""
+
+MIN_WAIT_SECONDS: Final = 1.0
+"""The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""
+
+SUBMISSION_SECONDS: Final = 15.0
+"""The time for which a request is repeated while the voters are too busy to propose its call."""
+
+RETRY_SECONDS: Final = 0.25
+
+MAX_HEDGE_SECONDS: Final = 2.0
+"""The total delay that f unresponsive voters can add to a request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """The status of a call that needs a proposal or a charge.
+
+    Attributes:
+        decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if
+            too few voters responded.
+        proposal_id: The call's proposal, or an empty string if it has none.
+        permit: The permit with its verified decision certificate or proof of a charge, if the call is approved.
+        reasons: Each voter's reason for rejecting the call, or for ending it, or the error of the request to it.
+            The reasons of approvers who rejected the call are under `@NAME`.
+        deadline_ms: The time at which the call's open proposal ends at the latest, or 0 if it has none.
+        cause: What ended a call without a decision, if that is known.
+        is_full: Whether the call gets no proposal until other calls end, because it has no slot.
+    """
+
+    decision: Decision | None
+    proposal_id: str = ""
+    permit: Permit | None = None
+    reasons: dict[str, str] = field(default_factory=dict)
+    deadline_ms: int = 0
+    cause: TallyCause | None = None
+    is_full: bool = False
+
+    @property
+    def is_unproposed(self) -> bool:
+        """Whether the voters have responded, but have not proposed the call."""
+        return self.decision is Decision.PENDING and not self.proposal_id
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the call is known to be approved, rejected or ended without a decision."""
+        return self.decision not in (None, Decision.PENDING)
+
+
+class Approvals:
+    """The client of the voters' approval RPCs, for use on one event loop.
+
+    Voters are called in turn. An approval or a charge comes with its proof. Any other status must be reported by
+    f + 1 voters, because a Byzantine voter could pretend to have proposed or withdrawn the call.
+    """
+
+    def __init__(self, transport: Transport, genesis: Genesis) -> None:
+        self._transport = transport
+        self._genesis = genesis
+        self._rpcs: set[asyncio.Task[ApprovalStatus]] = set()
+
+    async def close(self) -> None:
+        """Cancel the RPCs whose responses are no longer needed."""
+        await cancel_all(self._rpcs)
+
+    async def request(self, permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+        """Submit a call unless it was submitted before, and return its status.
+
+        With `wait_seconds`, the voters respond as soon as the call ends (long polling). The method can return an
+        undecided call before that time has passed, but not before `MIN_WAIT_SECONDS`.
+        """
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        deadline = started + min(wait_seconds, messages.MAX_APPROVAL_WAIT_MS / 1000)
+        raw = encode(permit)
+
+        def build() -> Struct:
+            return messages.RequestApprovalRequest(raw, max(0, int(1000 * (deadline - clock()))))
+
+        review = await self._ask(build, permit, voters, max(0, deadline - started))
+        if wait_seconds > 0 and not review.has_ended:
+            await asyncio.sleep(min(deadline, started + MIN_WAIT_SECONDS) - clock())
+        return review
+
+    async def withdraw(self, permit: Permit, key: str, voters: Epoch) -> Review:
+        """Withdraw a call, and return its status."""
+        return await self._ask(lambda: messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
+
+    async def _ask(self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + SUBMISSION_SECONDS
+        while True:
+            review = await self._ask_once(build, permit, voters, wait_seconds)
+            if not review.is_unproposed or review.is_full or clock() >= deadline:
+                return review
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _ask_once(
+        self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float
+    ) -> Review:
+        async def call_voter(voter: Voter) -> ApprovalStatus:
+            endpoint = Endpoint(voter.address, voter.id)
+            calling = self._transport.call_once(endpoint, build(), APPROVAL_REQUEST_SECONDS + wait_seconds)
+            rpc = keep(self._rpcs, asyncio.create_task(calling))
+            rpc.add_done_callback(ignore_error)
+            # A node disconnects a client that cancels many RPCs, which would affect all agents of this host.
+            return await asyncio.shield(rpc)
+
+        statuses = dict[str, ApprovalStatus]()
+        errors = dict[str, str]()
+        # Starting with a different voter for each call spreads the proposals over the voters' quotas.
+        first = permit.request.leaf[0] % voters.n
+        rotated = voters.voters[first:] + voters.voters[:first]
+        ordered = sorted(rotated, key=lambda voter: voter.id not in permit.verdicts)
+        async with aclosing(hedged(call_voter, ordered, MAX_HEDGE_SECONDS / (voters.max_faulty + 1))) as attempts:
+            async for voter, attempt, _ in attempts:
+                try:
+                    status = attempt.result()
+                    if status.decision is Decision.APPROVED:
+                        return self._approved(permit, status, voters)
+                    statuses[voter.id] = status
+                except InvalidArgumentError as error:  # For example, the voters that gave the verdicts were replaced.
+                    statuses[voter.id] = ApprovalStatus("", Decision.NO_QUORUM, "", str(error))
+                except ReplicationError as error:
+                    errors[voter.id] = str(error)
+                review = self._agreed(statuses, voters)
+                # The next voter may be less busy, or have more room. The last f voters may never respond.
+                is_open = permit.is_limited or (review is not None and review.is_unproposed and not review.is_full)
+                if review is not None and (not is_open or len(statuses) >= voters.n - voters.max_faulty):
+                    return review
+        is_pending = sum(status.decision is Decision.PENDING for status in statuses.values()) > voters.max_faulty
+        return Review(Decision.PENDING) if is_pending else Review(None, reasons=errors)
+
+    def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
+        require(status.certificate, "the voter reported an approval without a decision certificate")
+        if permit.is_limited:
+            charged = structs.replace(permit, charge_proof=status.certificate)
+            check_charge(charged, self._genesis, voters)
+            return Review(Decision.APPROVED, permit=charged)
+        approved = structs.replace(permit, certificate=status.certificate, excerpts=(), review_key="")
+        return Review(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
+
+    def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:
+        """Return the status that more than f voters reported, or None."""
+        counts = Counter(
+            (item.decision, item.proposal_id, item.deadline_ms, item.cause, item.is_full) for item in statuses.values()
+        )
+        for (decision, proposal_id, deadline_ms, cause, is_full), count in counts.most_common(1):
+            if count <= voters.max_faulty:
+                return None
+            if decision is Decision.PENDING:
+                return Review(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
+            if decision is Decision.REJECTED:
+                return self._rejected(proposal_id, statuses)
+            reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
+            return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
+        return None
+
+    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> Review:
+        for status in statuses.values():
+            with suppress(ReplicationError):
+                if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
+                    certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
+                    return _rejection_in(certificate)
+        return Review(Decision.REJECTED, proposal_id)
+
+
+def _rejection_in(certificate: DecisionCertificate) -> Review:
+    votes = {vote.signed.signer: vote.item for vote in certificate.votes if vote.item.value == "reject"}
+    approvals = (signed.record for signed in certificate.approvals)
+    vetoes = {APPROVER + approval.approver: approval for approval in approvals if approval.value == "reject"}
+    reasons = {name: vote.reason or "no reason given" for name, vote in (votes | vetoes).items()}
+    return Review(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons)

@@ -1,0 +1,46 @@
+"""Gets the ledger to charge a call to its limits, if no voter objects to the call (PROTOCOL.md §17.9).
+
+Such a call is never stored. Only the coroutine that created its request knows the nonce, so no other caller can use its
+permit. If that coroutine or its process ends, the tool does not run, but the charge still counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Final
+from weakref import WeakValueDictionary
+
+from replication.enforcer.permits.approvals import Approvals, Review
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.permits import Permit
+
+CHARGE_SECONDS: Final = 6.0
+"""The time for which a call waits for its turn and for its block. It leaves time to replace a coordinator."""
+
+MAX_CALLS: Final = 256
+MAX_CALLS_PER_ACCOUNT: Final = 64
+"""The numbers of calls that are submitted at once. More would use up the RPCs that a node allows one client."""
+
+
+class Charging:
+    """The limited calls of one enforcement point, for use on one event loop."""
+
+    def __init__(self, approvals: Approvals) -> None:
+        self._approvals = approvals
+        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
+
+    async def submit(self, permit: Permit, voters: Callable[[], Epoch]) -> Review:
+        """Submit the verdicts on a call until the ledger has charged or refused it, or the time is over.
+
+        `voters` returns the newest known epoch, because new voters may have signed the proof of the charge.
+        """
+        review = Review(None)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CHARGE_SECONDS), AsyncExitStack() as turns:
+                for owner, size in (permit.request.account, MAX_CALLS_PER_ACCOUNT), ("", MAX_CALLS):
+                    await turns.enter_async_context(self._turns.setdefault(owner, asyncio.Semaphore(size)))
+                while not review.has_ended:
+                    review = await self._approvals.request(permit, voters(), CHARGE_SECONDS)
+        return review

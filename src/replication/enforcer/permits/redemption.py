@@ -1,0 +1,49 @@
+"""The checks on a permit at the moment of its use. This module does no I/O."""
+
+from __future__ import annotations
+
+from msgspec import structs
+
+from replication.enforcer.gate.gate import GateResult
+from replication.errors import OperatorError, VerificationError
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.permits import CARRIED_VALUES, Permit, VerdictValue
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.permits import check_verdicts, verify_permit
+
+
+def newest_hold_height(status: GateResult) -> int:
+    """Return the block height of the newest hold on an agent or its parents, or 0 if there is none."""
+    return max(hold.height for hold in status.holds) if status.holds else 0
+
+
+def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateResult, now_ms: int) -> tuple[int, int]:
+    """Check that a permit may be used now. The caller must use the permit only once.
+
+    Args:
+        permit: The permit.
+        genesis: The cluster's genesis file.
+        voters: The current epoch.
+        status: The current status of the permit's agent.
+        now_ms: The host's time.
+
+    Returns:
+        The start and the end of the permit's validity, in milliseconds since the Unix epoch.
+
+    Raises:
+        VerificationError: The permit is invalid or expired, or a hold is newer than its verdicts.
+        OperatorError: The permit is valid but dated in the future, so a clock is wrong.
+    """
+    issued_ms, expires_ms = verify_permit(permit, genesis, voters)
+    if max(issued_ms, permit.request.requested_ms) > now_ms + voters.rules.max_clock_skew_ms:
+        raise OperatorError("the permit is dated in the future. Check the clocks of this host and the nodes")
+    require(now_ms <= expires_ms, "the permit has expired")
+    if hold_height := newest_hold_height(status):
+        current = {voter: proof for voter, proof in permit.verdicts.items() if proof.verdict.height >= hold_height}
+        values = CARRIED_VALUES if permit.certificate or permit.charge_proof else (VerdictValue.ALLOW,)
+        try:
+            check_verdicts(structs.replace(permit, verdicts=current), genesis.cluster, voters, values)
+        except VerificationError as error:
+            raise VerificationError(f"a hold is newer than the permit's verdicts: {status.reason}") from error
+    return issued_ms, expires_ms

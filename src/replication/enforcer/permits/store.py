@@ -1,0 +1,491 @@
+"""An enforcement point's durable state: the calls that went to approvers, or to the user for confirmation.
+
+The store ensures that an approval is used at most once, so a store that has lost data must not be trusted for older
+approvals. It therefore keeps the time `replaced_ms`. An approval from before that time may have been redeemed in a file
+that was since deleted or overwritten with a backup.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import sqlite3
+from collections.abc import Collection, Iterator
+from contextlib import closing, contextmanager
+from enum import StrEnum
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+import msgspec
+from msgspec import Struct, structs
+
+from agent_consensus.pending import CallStatus
+from replication._util.host.descriptors import file_version, lock_within
+from replication._util.times import host_time_ms
+from replication.errors import StorageError
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.permits import Permit
+
+STORE_FILE: Final = "calls.db"
+
+KEEP_FINISHED_MS: Final = 24 * 3600 * 1000
+"""How long a decision waits for its application, a rejected call stays rejected, and a repeat refers to a call."""
+
+MAX_ABANDONED_CALLS: Final = 1024
+"""The number of one account's calls that are kept past their deadline or without a proposal, until they are resumed."""
+
+MAX_LISTED_CALLS: Final = 128
+"""The length of the longest list of calls."""
+
+MAX_ENDED_STEPS: Final = 16
+"""The number of earlier reviews of an identical call whose steps are remembered."""
+
+LEASE_MS: Final = 60_000
+"""The time that a worker has to resume a decided call, before another worker receives the call."""
+
+LOCK_SECONDS: Final = 20.0
+"""The time to wait for another process that is using the store."""
+
+REPAIR_ADVICE: Final = (
+    "Check the directory's permissions and the disk. If the file is corrupt or has a wrong date, delete it. Pending "
+    "calls and unused approvals must then be requested again."
+)
+
+SCHEMA: Final = (
+    "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, keep_until_ms INTEGER, account TEXT, "
+    "agent TEXT, conversation TEXT, request TEXT, status TEXT, deadline_ms INTEGER, leased_ms INTEGER, call BLOB)",
+    "CREATE INDEX IF NOT EXISTS calls_by_account ON calls (account, conversation) WHERE account NOT NULL",
+    "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
+    "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
+    "CREATE TABLE IF NOT EXISTS replica (id TEXT)",
+)
+
+
+class CallState(StrEnum):
+    """The state of a call that went to approvers."""
+
+    PENDING = "pending"
+    """The call is undecided, or its decision has not been used yet."""
+    REJECTED = "rejected"
+    """Approvers rejected the call. A retry gets the same rejection."""
+    FINISHED = "finished"
+    """The call was redeemed or withdrawn, or it expired. A repeat is a new call."""
+
+
+class Ending(StrEnum):
+    """How the review that one step of a run waited for has ended."""
+
+    REDEEMED = "redeemed"
+    WITHDRAWN = "withdrawn"
+    EXPIRED = "expired"
+
+
+class Scope(NamedTuple):
+    """The calls of one account, by an agent or its sub-agents, and optionally in one conversation or with one ID."""
+
+    account: str
+    agent: str
+    conversation: str | None = None
+    request: str | None = None
+
+
+class OpenCall(NamedTuple):
+    """The part of a pending call that is cheap to read."""
+
+    key: str
+    status: CallStatus
+    conversation: str
+    leased_ms: int
+
+
+class StoredCall(Struct, frozen=True):
+    """A call that went to approvers, or to the user for confirmation.
+
+    Attributes:
+        key: The call's `ToolCall.key`.
+        request: The digest of the call's permit request.
+        permit: The request with its verdicts. It is deleted with the arguments once the call is no longer pending.
+        withdrawal_key: The secret that withdraws the call.
+        proposal_id: The call's proposal, or an empty string until the voters have confirmed it.
+        reasons: The voters' reasons for requesting review, or for rejecting the call.
+        step: The `ToolCall.step` of the request that started the review, or else its idempotency key.
+        deadline_ms: The time at which the review expires.
+        status: The last known result of the review. It only informs the application, and authorizes nothing.
+        leased_ms: The time at which a worker last received the decision.
+        endings: The steps that have ended this review or an earlier one with the same key, oldest first.
+        asks_user: Whether the user decides on the call. The voters then never receive `permit`.
+        confirmed_by: The user who has confirmed the call, or an empty string.
+        answered_ms: The time at which the user confirmed the call or, if the call is finished, declined it. Else 0.
+        account: The account of a finished call that asked the user. No quota of the ledger bounds such calls.
+    """
+
+    key: str
+    request: str
+    permit: Permit | None
+    withdrawal_key: str
+    keep_until_ms: int
+    proposal_id: str = ""
+    state: CallState = CallState.PENDING
+    reasons: dict[str, str] = {}
+    conversation: str = ""
+    idempotency_key: str = ""
+    step: str = ""
+    deadline_ms: int = 0
+    status: CallStatus = "pending"
+    leased_ms: int = 0
+    endings: dict[str, Ending] = {}
+    asks_user: bool = False
+    confirmed_by: str = ""
+    answered_ms: int = 0
+    account: str | None = None
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the call is waiting for its user."""
+        return self.asks_user and self.status == "pending"
+
+
+class NoSlotError(Exception):
+    """An account's reviews and confirmations together have used its slots."""
+
+
+class CallStore:
+    """The SQLite file in which an enforcement point keeps the calls that went to approvers.
+
+    All processes with the same cluster directory share the file. Every method except `may_contain` blocks, and
+    raises `StorageError` if the file cannot be used.
+
+    Record the use of an approval only after its time has passed on this host. Otherwise a later replacement of the file
+    could be dated before the approval.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._path_text = os.fspath(path)
+        self._keys: set[str] = set()
+        self._version: object = ()
+        """The version of the file for which `_keys` is complete."""
+        with self._transaction():
+            pass
+
+    def replica_id(self) -> str:
+        """Return the random ID that distinguishes this store from those of other replicas, also after a restart."""
+        with self._transaction() as database:
+            query = "INSERT INTO replica SELECT ? WHERE NOT EXISTS (SELECT id FROM replica)"
+            database.execute(query, (secrets.token_hex(8),))
+            return str(database.execute("SELECT id FROM replica").fetchone()[0])
+
+    def may_contain(self, key: str) -> bool:
+        """Return False if the store certainly has no call with this key. This takes one system call."""
+        return file_version(self._path_text) != self._version or key in self._keys
+
+    def problem(self) -> str:
+        """Return why the store cannot be used, or an empty string. This reads the whole file, and raises nothing."""
+        try:
+            with self._transaction() as database:
+                _check_integrity(database)
+        except StorageError as error:
+            return str(error)
+        return ""
+
+    def find(self, key: str) -> StoredCall | None:
+        """Return the most recent call with this key, or None."""
+        with self._transaction() as database:
+            if (call := _find(database, key)) is None:
+                self._keys.discard(key)
+            return call
+
+    def add(self, call: StoredCall, repaired: int = 0, step: str = "", slots: int = MAX_LISTED_CALLS) -> StoredCall:
+        """Store a new pending call.
+
+        Args:
+            call: The call.
+            repaired: The `Epoch.repaired` under which the call got its verdicts.
+            step: The requesting step of a run. Nothing is stored if that step has already ended a review of the call.
+            slots: The number of calls that the account may have pending.
+
+        Returns:
+            The call that is now stored under the key, which is an identical call if that was stored first.
+
+        Raises:
+            NoSlotError: The call was not stored.
+        """
+        with self._transaction() as database:
+            _lower_times(database, repaired)
+            account = call.permit.request.account if call.permit else None
+            _require_slot(database, call, account, slots)
+            if _delete_old(database, account):
+                self._keys = _keys(database)
+            existing = _find(database, call.key)
+            if existing is not None and (existing.state is not CallState.FINISHED or step in existing.endings):
+                return existing
+            if existing is not None:
+                call = structs.replace(call, endings=existing.endings)
+            self._keys.add(call.key)
+            _save(database, call)
+        return call
+
+    def undecided(self) -> list[StoredCall]:
+        """Return the tool calls of all accounts that are in review."""
+        with self._transaction() as database:
+            query = "SELECT call FROM calls WHERE agent NOT NULL AND status = 'pending'"
+            return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in database.execute(query)]
+
+    def open_calls(self, scope: Scope) -> list[OpenCall]:
+        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, and then the decided."""
+        with self._transaction() as database:
+            return _open_calls(database, scope, MAX_LISTED_CALLS)
+
+    def lease(self, scope: Scope, excluded: Collection[str]) -> StoredCall | None:
+        """Return a decided call whose key is not `excluded`, and withhold its conversation from other workers.
+
+        The lease ends with the call, or after `LEASE_MS`.
+        """
+        with self._transaction() as database:
+            now = host_time_ms()
+            decided = [call for call in _open_calls(database, scope) if call.status != "pending"]
+            busy = {call.conversation or call.key for call in decided if 0 <= now - call.leased_ms < LEASE_MS}
+            # A call that its application always fails to resume must not keep the others waiting.
+            for call in sorted(decided, key=lambda call: call.leased_ms):
+                is_free = call.key not in excluded and (call.conversation or call.key) not in busy
+                if is_free and (stored := _find(database, call.key)) is not None:
+                    _save(database, structs.replace(stored, leased_ms=now))
+                    return stored
+        return None
+
+    def set_proposal(self, call: StoredCall, proposal_id: str, deadline_ms: int = 0) -> bool:
+        """Record the proposal of a call, and its deadline if known. Return False if the call is no longer pending."""
+        return self._update(call, proposal_id=proposal_id, deadline_ms=deadline_ms or call.deadline_ms)
+
+    def set_status(self, call: StoredCall, status: CallStatus) -> None:
+        """Record the result of a call's review, if the call is still pending."""
+        self._update(call, status=status)
+
+    def confirm(self, scope: Scope, by: str) -> StoredCall | None:
+        """Confirm the call with the ID `scope.request` if it still waits for its user. Return the call, or None."""
+        with self._transaction() as database:
+            call = next((_find(database, found.key) for found in _open_calls(database, scope)), None)
+            if call is not None and call.needs_confirmation and host_time_ms() < call.deadline_ms:
+                call = structs.replace(call, status="approved", confirmed_by=by, answered_ms=host_time_ms())
+                _save(database, call)
+            return call
+
+    def _update(self, call: StoredCall, **changes: object) -> bool:
+        with self._transaction() as database:
+            current = _pending(database, call)
+            if current is not None:
+                _save(database, structs.replace(current, **changes))
+            return current is not None
+
+    def finish(
+        self,
+        call: StoredCall,
+        rejection: dict[str, str] | None = None,
+        *,
+        approved_ms: int = 0,
+        step: str = "",
+        ending: Ending = Ending.REDEEMED,
+        declined_ms: int = 0,
+    ) -> bool:
+        """End a pending call. Of all threads and processes that try, exactly one succeeds.
+
+        Args:
+            call: The call.
+            rejection: The voters' reasons if the call was rejected.
+            approved_ms: The time of the call's approval, if the caller is about to use that approval.
+            step: The step of a run that must not start another review if this method succeeds.
+            ending: What later requests of that step are told.
+            declined_ms: The time at which the user declined the call, or 0.
+
+        Returns:
+            Whether the call was still pending and its approval, if any, is certainly unused.
+        """
+        state = CallState.FINISHED if rejection is None else CallState.REJECTED
+        with self._transaction() as database:
+            if (current := _pending(database, call)) is None:
+                return False
+            proposal_id = current.proposal_id or call.proposal_id
+            keep_until_ms = host_time_ms() + KEEP_FINISHED_MS
+            ended = StoredCall(call.key, call.request, None, "", keep_until_ms, proposal_id, state, rejection or {})
+            (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
+            # A simultaneous resume of the step may have been allowed without review (`use_step`).
+            is_unused = not approved_ms or (approved_ms > replaced_ms and step not in current.endings)
+            ended = structs.replace(ended, step=current.step, endings=current.endings)
+            if current.asks_user and current.permit is not None:
+                ended = structs.replace(ended, account=current.permit.request.account, answered_ms=declined_ms)
+            if proposal_id or current.endings or current.asks_user:
+                _save(database, _with_ending(ended, step, ending) if step and is_unused else ended)
+            else:
+                # Keep no record of a call that approvers never saw, because an agent could fill the store with them.
+                database.execute("DELETE FROM calls WHERE key = ?", (call.key,))
+                self._keys.discard(call.key)
+            return is_unused
+
+    def use_step(self, key: str, step: str) -> bool:
+        """Record that a step of a stored call has received a permit. Return False if the step has already ended."""
+        with self._transaction() as database:
+            if (call := _find(database, key)) is not None:
+                if step in call.endings:
+                    return False
+                _save(database, _with_ending(call, step, Ending.REDEEMED))
+            return True
+
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        """Lock the store, and check that only this class has changed the file.
+
+        A second file has the store's inode and change time as of the last transaction. A program that restores a backup
+        cannot set either, even if it restores both files.
+        """
+        try:
+            with _locked(f"{self._path}.stamp") as stamp:
+                if not self._path.exists():
+                    self._path.touch(0o600)
+                version = file_version(self._path_text)
+                is_intact = stamp.read() == _stamp_of(version)
+                with closing(sqlite3.connect(self._path)) as database, database:
+                    database.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON; BEGIN IMMEDIATE")
+                    if not is_intact:
+                        _begin_again(database)
+                        self._write_stamp(stamp.fileno())
+                    if version != self._version:
+                        self._keys = _keys(database)
+                    yield database
+                self._version = file_version(self._path_text)
+                if self._version != version:
+                    self._write_stamp(stamp.fileno())
+        except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
+            raise StorageError(f"cannot use {self._path}: {error}. {REPAIR_ADVICE}") from error
+
+    def _write_stamp(self, descriptor: int) -> None:
+        os.pwrite(descriptor, _stamp_of(file_version(self._path_text)), 0)
+
+
+@contextmanager
+def _locked(path: str) -> Iterator[BinaryIO]:
+    """Open a file and hold its exclusive lock, or raise `OSError`."""
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
+        if not lock_within(file, LOCK_SECONDS, retry_seconds=0.002):
+            raise TimeoutError(f"another process has held its lock for {LOCK_SECONDS:g} s")
+        try:
+            yield file
+        finally:
+            # Closing the file would not release the lock if this process has forked in the meantime.
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def inspect_store(path: Path, repaired: int = 0) -> str:
+    """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing.
+
+    `repaired` is the current `Epoch.repaired`. The next pending call applies a new clock repair to the store.
+    """
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
+            _check_integrity(database)
+            replaced_ms, applied = database.execute("SELECT replaced_ms, repaired FROM horizon").fetchone()
+    except sqlite3.Error as error:
+        return str(error)
+    if repaired <= applied and (ahead_seconds := (replaced_ms - host_time_ms()) // 1000) > 0:
+        return f"the file is dated {ahead_seconds} s in the future, and refuses all approvals until then"
+    return ""
+
+
+def _check_integrity(database: sqlite3.Connection) -> None:
+    if database.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
+        raise sqlite3.DatabaseError("the file is corrupt")
+
+
+def _stamp_of(version: object) -> bytes:
+    return repr(version).ljust(80).encode()
+
+
+def _begin_again(database: sqlite3.Connection) -> None:
+    """Create the tables if necessary, and stop trusting the store's record of earlier approvals."""
+    for statement in SCHEMA:
+        database.execute(statement)
+    database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (host_time_ms(),))
+    database.commit()  # This change must last even if the caller's transaction is rolled back.
+    database.execute("BEGIN IMMEDIATE")
+
+
+def _lower_times(database: sqlite3.Connection, repaired: int) -> None:
+    """Lower the times that a wrong clock left, once per clock repair. The repair has voided all earlier approvals."""
+    query = "UPDATE horizon SET replaced_ms = min(replaced_ms, ?1), repaired = ?2 WHERE repaired <> ?2"
+    if database.execute(query, (host_time_ms(), repaired)).rowcount:
+        database.execute("UPDATE calls SET keep_until_ms = min(keep_until_ms, ?)", (host_time_ms() + KEEP_FINISHED_MS,))
+
+
+def _keys(database: sqlite3.Connection) -> set[str]:
+    return {key for (key,) in database.execute("SELECT key FROM calls")}
+
+
+def _find(database: sqlite3.Connection, key: str) -> StoredCall | None:
+    # Delete an expired call instead of filtering it out. If the clock is ahead, a withdrawal would not find the
+    # filtered call, and the call would reappear once the clock is corrected.
+    database.execute("DELETE FROM calls WHERE key = ? AND keep_until_ms < ?", (key, host_time_ms()))
+    row = database.execute("SELECT call FROM calls WHERE key = ?", (key,)).fetchone()
+    return None if row is None else msgspec.json.decode(row[0], type=StoredCall)
+
+
+def _pending(database: sqlite3.Connection, call: StoredCall) -> StoredCall | None:
+    """Return the stored version of a call if the call is still pending."""
+    current = _find(database, call.key)
+    return current if current and (current.request, current.state) == (call.request, CallState.PENDING) else None
+
+
+def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
+    return structs.replace(call, endings=dict([*call.endings.items(), (step, ending)][-MAX_ENDED_STEPS:]))
+
+
+def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> list[OpenCall]:
+    query = """
+        SELECT key, replace(status, ' by user', '') AS shown, conversation, leased_ms FROM calls
+        WHERE account = :account AND instr(agent || '/', :agent || '/') = 1 AND keep_until_ms >= :now
+            AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
+        ORDER BY shown <> 'pending', keep_until_ms LIMIT :limit
+    """
+    return [
+        OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": host_time_ms(), "limit": limit})
+    ]
+
+
+def _require_slot(database: sqlite3.Connection, call: StoredCall, account: str | None, slots: int) -> None:
+    """Count the calls that ask the user, which the ledger never sees. Without any, the ledger alone assigns slots."""
+    query = """
+        SELECT count(*), total(status <> 'pending') FROM calls
+        WHERE account = ? AND key <> ? AND deadline_ms > ?
+            AND status IN ('pending', 'pending by user', 'approved by user')
+    """
+    used, confirmations = database.execute(query, (account, call.key, host_time_ms())).fetchone()
+    if used >= slots and (confirmations or call.asks_user):
+        raise NoSlotError
+
+
+def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
+    """Delete all calls that are too old, and the surplus of one account's abandoned calls. Return their number.
+
+    Calls without an agent count separately, so that finished confirmations displace no decision that awaits a resume.
+    """
+    query = """
+        DELETE FROM calls WHERE keep_until_ms < :now OR key IN (
+            SELECT key FROM (
+                SELECT key, row_number() OVER (PARTITION BY agent IS NULL ORDER BY keep_until_ms DESC) AS place
+                FROM calls WHERE account = :account AND (deadline_ms < :now OR status = 'expired')
+            ) WHERE place > :kept
+        )
+    """
+    return database.execute(query, {"now": host_time_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
+
+
+def _save(database: sqlite3.Connection, call: StoredCall) -> None:
+    owner: tuple[str | None, str | None]
+    owner = (call.account, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
+    if call.permit is not None and call.permit.request.tool == CONNECT:
+        owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
+    # An outage can leave a call without a proposal. It holds no slot, so `MAX_ABANDONED_CALLS` bounds such calls.
+    deadline_ms = call.deadline_ms if call.proposal_id or call.asks_user else 0
+    status = f"{call.status} by user" if call.asks_user else call.status  # For `_require_slot`.
+    review = call.conversation, call.request, status, deadline_ms, call.leased_ms
+    row = call.key, call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
+    database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)

@@ -1,0 +1,166 @@
+"""The sidecar's listeners, and the authentication of their callers.
+
+A caller never chooses its name. The listener or a token fixes the name, and the caller can only append sub-agent parts.
+The exceptions are the callers that the operator trusts to name agents: the holder of a gateway token, and the sidecar's
+own user at a socket for any agent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, MAX_PARTS, covers, is_agent
+from agent_consensus.protocol import AGENT_HEADER
+from replication._util.addresses import UNIX
+from replication.enforcer.sidecar.tokens import TOKEN, Grant, TokenStore
+from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
+
+
+class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSED"):
+    """A request to the sidecar has no token, or its token is unknown or revoked.
+
+    Create a token with `acp sidecar token AGENT`, and send it as `Authorization: Bearer TOKEN`. Alternatively, start
+    the sidecar with `--agent NAME`, so that the listener fixes the agent's name.
+    """
+
+
+class _WrongAgentError(CallerError, InvalidToolCallError):
+    """A request names an agent that the caller may not act as.
+
+    Every adapter refuses it like any invalid call. Its code is that of `CallerError`, so that a client reports the
+    mistake to its programmer and not to the model.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ListenerSettings:
+    """One address of the sidecar."""
+
+    address: str
+    """`HOST:PORT` or `unix:PATH`."""
+    option: str
+    """The command-line option that configures the listener, for error messages."""
+    agent: str | None = None
+    """The name of every caller, or None if the listener does not fix the name."""
+    is_forward_auth: bool = False
+    """Whether the listener serves forward authentication instead of all other adapters."""
+    accepts_any_agent: bool = False
+    """Whether a caller without a token may act as any agent."""
+
+    @property
+    def needs_token(self) -> bool:
+        """Whether callers need a token. Otherwise, the right to connect is the only authentication."""
+        return self.agent is None and not self.accepts_any_agent
+
+    @property
+    def is_unix(self) -> bool:
+        """Whether the address is a Unix socket."""
+        return self.address.startswith(UNIX)
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """An authenticated caller."""
+
+    family: str
+    """The caller may act as this agent and its sub-agents. It is `*` if the caller has yet to name an agent."""
+    account: str
+    """The name of the account that pays for the request."""
+    fixed_parts: int
+    """The number of leading parts of the agent's name that the agent cannot choose, which form its fixed name.
+
+    The fixed name selects the policy file, and has the quotas and the count of attacks at the voters. A gateway fixes
+    every part that it states. All of its agents still share the quotas of this enforcement point.
+    """
+
+    def agent(self, name: str = "") -> str:
+        """Return the agent for which the caller acts.
+
+        Args:
+            name: The full name that the request states, or an empty string for the caller's own name.
+
+        Raises:
+            InvalidToolCallError: The name is invalid, is outside the caller's family, or is needed and missing.
+        """
+        if not name and self.family == EVERY_TARGET:
+            raise InvalidToolCallError(f"the request must name the agent, for example in the header {AGENT_HEADER}")
+        name = name or self.family
+        if not is_agent(name):
+            raise InvalidToolCallError(f"the agent name {name!r:.80} is invalid: it must be {AGENT_FORM}")
+        if not covers(self.family, name):
+            raise _WrongAgentError(
+                f"this caller is {self.family} and may not act as {name}. Use {self.family} or {self.family}/NAME"
+            )
+        return name
+
+
+ANY_AGENT: Final = Caller(EVERY_TARGET, EVERY_TARGET, 1)
+"""A caller at a socket for any agent whose request has neither a token nor the header that names the agent."""
+
+
+Headers = Sequence[tuple[bytes, bytes]]
+
+
+def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> str:
+    """Return the account in whose turn unparsed data is parsed, or an empty string. This is no authentication."""
+    if not listener.needs_token:
+        return listener.agent or EVERY_TARGET
+    token = TOKEN.search(data.decode("latin-1"))
+    grant = tokens.look_up(token[0]) if token and tokens else None
+    return "" if grant is None else _caller_of(grant).account
+
+
+def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
+    """Identify the caller of a request.
+
+    Raises:
+        PermitError: The token is missing or invalid, or the request names an agent that the caller may not act as.
+    """
+    token = path.removeprefix("/").partition("/")[0] if listener.is_forward_auth else _bearer_token(headers)
+    grant = _grant(token, listener, tokens)
+    caller = ANY_AGENT if grant is None else _caller_of(grant)
+    names = header_values(headers, AGENT_HEADER)
+    if not names:
+        return caller
+    # Proxies merge repeated headers with commas.
+    if len(names) > 1 or not names[0] or "," in names[0]:
+        raise InvalidToolCallError(f"the header {AGENT_HEADER} must name exactly one agent")
+    agent = caller.agent(names[0])
+    account = agent.partition("/")[0] if caller.family == EVERY_TARGET else caller.account
+    return Caller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
+
+
+def _caller_of(grant: Grant) -> Caller:
+    if grant.is_gateway:
+        return Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
+    return Caller(grant.name, grant.name, grant.name.count("/") + 1)
+
+
+def _grant(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:
+    """Return the identity that the listener or the token proves, or None if the listener lets the caller choose."""
+    if token is None and not listener.needs_token:
+        return None if listener.agent is None else Grant(listener.agent)
+    grant = tokens.look_up(token) if token and tokens else None
+    if grant is None:
+        problem = "the sidecar needs a token" if token is None else "the sidecar token is unknown or revoked"
+        place = "as the first part of the path" if listener.is_forward_auth else "as Authorization: Bearer TOKEN"
+        raise NotAuthenticatedError(f"{problem}. Create a token with acp sidecar token AGENT, and send it {place}")
+    if listener.agent is not None and grant != Grant(listener.agent):
+        raise NotAuthenticatedError(f"this listener serves only {listener.agent}, but the token is for another caller")
+    return grant
+
+
+def _bearer_token(headers: Headers) -> str | None:
+    values = header_values(headers, "Authorization")
+    if not values:
+        return None
+    scheme, _, token = values[0].partition(" ")
+    return token if len(values) == 1 and scheme.lower() == "bearer" else ""
+
+
+def header_values(headers: Headers, name: str) -> list[str]:
+    """Return each value of a header."""
+    wanted = name.lower().encode()
+    return [value.decode("latin-1") for key, value in headers if key == wanted]

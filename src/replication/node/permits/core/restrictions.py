@@ -1,0 +1,58 @@
+"""Finds the restrictions that one voter must apply to a permit request."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from agent_consensus.formats.names import lineage
+from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.status_list import StatusList
+
+if TYPE_CHECKING:
+    from replication.node.core.state_machine import Core
+
+MAX_CACHED_NAMES: Final = 4096
+"""The maximum number of names whose restrictions are cached. The cache is bounded because agents choose names."""
+
+
+class RestrictionLookup:
+    """A cache of the restrictions in a node's state.
+
+    A block counts as soon as this voter has signed COMMIT for it, for the same reason as with a quarantine. A release
+    counts only once it is committed.
+    """
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._cache: dict[tuple[str, str], list[tuple[str, Restriction]]] = {}
+        """The proposal IDs and restrictions on exactly one name, by status list root and name."""
+
+    def __call__(self, agent: str, tool: str) -> tuple[VerdictValue, str] | None:
+        """Return the mildest verdict that the restrictions leave for a tool call, and its reason.
+
+        The result is None if no restriction matches the tool.
+
+        Raises:
+            NotSigningError: The node has not yet recovered which blocks it has signed.
+        """
+        review = None
+        for state in self._core.possible_states():
+            for name in lineage(agent):
+                for proposal_id, restriction in self._restrictions(state.status_list, name):
+                    if restriction.denies(tool):
+                        return VerdictValue.DENY, f"the restriction {proposal_id} denies this tool for {name}"
+                    if review is None and restriction.reviews(tool):
+                        review = VerdictValue.REVIEW, f"the restriction {proposal_id} requires a review for {name}"
+        return review
+
+    def _restrictions(self, status_list: StatusList, name: str) -> list[tuple[str, Restriction]]:
+        key = status_list.root, name
+        restrictions = self._cache.get(key)
+        if restrictions is None:
+            if len(self._cache) >= MAX_CACHED_NAMES:
+                self._cache.clear()
+            holds = status_list.holds(name)
+            restrictions = [(hold.proposal_id, hold.restriction) for hold in holds if hold.restriction is not None]
+            self._cache[key] = restrictions
+        return restrictions

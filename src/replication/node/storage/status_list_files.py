@@ -1,0 +1,86 @@
+"""Builds the files of the signed status list on demand from a node's state. See `verify.status_list` for the format."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import sha256
+from typing import Final
+
+from replication._util.codec import encode
+from replication.node.storage.database import Store
+from replication.node.storage.proofs import epoch_proofs
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.records import HeadAttestation, QuorumCertificate
+from replication.protocol.schema.status_list import Bucket
+from replication.protocol.verify.epochs import EpochsFile
+from replication.protocol.verify.status_list import HEAD_FILE, StatusListHead, file_name
+
+EARLIER_FILES: Final = 1792
+"""The number of older files kept in addition to the current buckets.
+
+A client may still be downloading one version of the status list while newer versions are committed.
+"""
+
+
+def status_list_time_ms(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> int:
+    """Return the time at which a quorum last confirmed that the status list was current.
+
+    The status list is the one in `state`. The result is 0 if no quorum has confirmed it yet.
+    """
+    return max(state.time_ms if state.height else 0, 0 if attestation is None else attestation.record.time_ms)
+
+
+def status_list_version(
+    state: State, attestation: QuorumCertificate[HeadAttestation] | None
+) -> tuple[str, int, bool, int]:
+    """Return a value that changes whenever clients should download the status list's signed head again.
+
+    The value changes with the status list, with the epoch, and once per attestation interval, but not with every block.
+    """
+    return (
+        state.status_list.root,
+        state.epoch.number,
+        state.awaits_repair,
+        status_list_time_ms(state, attestation) // state.epoch.rules.attestation_interval_ms,
+    )
+
+
+class StatusListFiles:
+    """A cache of the status list files that one node serves."""
+
+    def __init__(self) -> None:
+        self._version: object = None
+        self._head = b""
+        self._epochs = -1, b""
+        self._files: OrderedDict[str, bytes | Bucket | tuple[str, ...]] = OrderedDict()
+
+    def read(self, store: Store, attestation: QuorumCertificate[HeadAttestation] | None, name: str) -> bytes | None:
+        """Return the status list file with the given name, or None. `attestation` must be for the last block."""
+        if name == HEAD_FILE:
+            if (version := status_list_version(store.state, attestation)) != self._version:
+                self._head = self._new_head(store, attestation)
+                self._version = version
+            return self._head
+        content = self._files.get(name)
+        if isinstance(content, Bucket):
+            return content.text
+        return encode(content) if isinstance(content, tuple) else content
+
+    def _new_head(self, store: Store, attestation: QuorumCertificate[HeadAttestation] | None) -> bytes:
+        status_list = store.state.status_list
+        epoch = store.state.epoch.number
+        if self._epochs[0] != epoch:
+            self._epochs = epoch, encode(EpochsFile(store.genesis.cluster, tuple(epoch_proofs(store, epoch)))) + b"\n"
+        head = StatusListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], attestation)
+        self._publish(file_name("epochs", head.epochs), self._epochs[1])
+        self._publish(file_name("digests", status_list.root), status_list.digests)
+        buckets = list(status_list.walk())
+        for bucket in buckets:
+            self._publish(file_name("bucket", bucket.digest), bucket)
+        while len(self._files) > len(buckets) + EARLIER_FILES:
+            self._files.popitem(last=False)
+        return encode(head)
+
+    def _publish(self, name: str, content: bytes | Bucket | tuple[str, ...]) -> None:
+        self._files[name] = content
+        self._files.move_to_end(name)

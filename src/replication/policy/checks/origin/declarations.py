@@ -1,0 +1,182 @@
+"""The parameters that a tool declares in JSON Schema, and the values that a model chose for them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
+
+from agent_consensus.formats.tags import RESERVED_KEYS
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.labels import Labels, Path
+from replication.policy.checks.origin.values import Value, values_in
+
+_SAME_PATH: Final = ("anyOf", "oneOf", "allOf", "then", "else", "items", "prefixItems")
+"""The keywords whose schemas describe the same path. A path passes through lists."""
+_VERBATIM: Final = ("default", "$ref")
+_PARTS_PER_STEP: Final = 16
+_ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
+
+
+class Parameter:
+    """What a declaration says about one path. A declaration can have any form, and can refer to itself.
+
+    Args:
+        schemas: The schemas of the path. The members of a union can each declare it.
+        root: The schema of all parameters, in which references are resolved.
+        budget: The limit on the work for this parameter and those below it.
+
+    Attributes:
+        forms: The schemas, with all of their references, alternatives and items.
+        properties: The schemas of each key that one of the forms declares.
+        is_mapping: Whether an object at the path has keys of the model's choice, instead of declared fields.
+
+    Raises:
+        TooComplexError: The budget has run out.
+    """
+
+    def __init__(self, schemas: Sequence[object], root: object, budget: Budget) -> None:
+        self._root = root
+        self._budget = budget
+        self._children: dict[str | None, Parameter] = {}
+        forms: dict[int, dict[str, Any]] = {}
+        properties = defaultdict[str, list[object]](list)
+        parts = list(schemas)
+        for part in parts:  # The list grows.
+            if isinstance(part, list):
+                parts += part
+            elif isinstance(part, dict) and id(part) not in forms:
+                forms[id(part)] = part
+                parts += [part[keyword] for keyword in _SAME_PATH if keyword in part]
+                if isinstance(reference := part.get("$ref"), str):
+                    budget.charge(reference, steps=0)
+                    parts.append(resolve_reference(reference, root))
+                for key, schema in _entries(part.get("properties")).items():
+                    properties[key].append(schema)
+        work = len(parts) + sum(map(len, properties.values()))
+        budget.charge(steps=work // _PARTS_PER_STEP)
+        budget.charge_inline(work / 2)
+        self.forms = list(forms.values())
+        self.properties = dict(properties)
+        self.is_mapping = not properties and all(
+            "patternProperties" in form or form.get("additionalProperties", "properties" not in form) is not False
+            for form in self.forms
+        )
+        self._defaults = [form["default"] for form in self.forms if isinstance(form.get("default"), dict)]
+
+    def child(self, key: str) -> Parameter:
+        """Return the parameter below a key. An undeclared key has the schemas of a mapping's values."""
+        name = key if key in self.properties else None
+        if name not in self._children:
+            schemas = self.properties.get(key) or [form.get("additionalProperties") for form in self.forms]
+            self._children[name] = Parameter(schemas, self._root, self._budget)
+        return self._children[name]
+
+    def is_default(self, key: str, data: object) -> bool:
+        """Return whether every form that declares a key has this default, and the object's own default agrees."""
+        schemas = self.properties.get(key, [{}])
+        self._budget.charge(steps=(len(schemas) + len(self._defaults)) // _PARTS_PER_STEP)
+        if any(key in default and not _is_same(default[key], data) for default in self._defaults):
+            return False
+        return all("default" in schema and _is_same(schema["default"], data) for schema in map(_entries, schemas))
+
+
+class Place(NamedTuple):
+    """The position of a value in a call's arguments.
+
+    Attributes:
+        path: The keys that lead to the value.
+        named: The number of leading keys that the declaration or a label names. The model chose the next key.
+        is_taken: False if a declaration lacks one of the keys, so that the tool may ignore the value.
+    """
+
+    path: Path = ()
+    named: int = 0
+    is_taken: bool = True
+
+    @property
+    def name(self) -> str:
+        """The dotted path for findings and grants. It ends before the first nested key that the model chose."""
+        return ".".join(self.path[: self.named or 1])
+
+
+def chosen_values(
+    arguments: Mapping[str, Any], declared: Parameter | None, labels: Labels, budget: Budget
+) -> Iterator[tuple[Place, Value]]:
+    """Yield the values that the model chose for a call.
+
+    Frameworks fill in defaults, so a declared default counts as omitted. A key can name a recipient, so it is a value
+    of the object that has it, unless the declaration or a label names the key.
+
+    Args:
+        arguments: The plain view of the arguments.
+        declared: The tool's parameters, or None if the tool has no trusted declaration.
+        labels: The tool's labels.
+        budget: The limit on the work.
+
+    Raises:
+        TooComplexError: The budget has run out.
+    """
+
+    def in_object(data: Mapping[str, Any], parameter: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
+        takes_any_key = parameter.is_mapping if place.path else declared is None
+        for key, item in data.items():
+            budget.charge_inline(1)
+            if parameter.is_default(key, item):
+                continue
+            path = (*place.path, key)
+            budget.charge("".join(path), steps=0)
+            is_declared = key in parameter.properties
+            is_plain = not place.path and not parameter.properties and _ARGUMENT_NAME.fullmatch(key) is not None
+            is_named = is_declared or is_plain or labels.names(path)
+            named = len(path) if is_named and place.named == len(place.path) else place.named
+            below = Place(path, named, place.is_taken and (is_declared or takes_any_key))
+            if not is_named:
+                yield from ((below._replace(path=place.path or path), value) for value in values_in(key))
+            yield from in_value(item, parameter, below)
+
+    def in_value(data: object, parent: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
+        if isinstance(data, dict) and data and RESERVED_KEYS.isdisjoint(data):
+            yield from in_object(data, parent.child(place.path[-1]), place)
+        elif isinstance(data, list) and data:
+            for item in data:
+                yield from in_value(item, parent, place)
+        else:
+            yield from ((place, value) for value in values_in(data))
+
+    return in_object(arguments, declared or Parameter((), None, budget), Place())
+
+
+def outline(schema: object) -> object:
+    """Return a schema without its descriptions and other texts, which `chosen_values` does not read."""
+    if isinstance(schema, list):
+        return [outline(part) for part in schema if not isinstance(part, str)]
+    if isinstance(schema, dict):
+        kept = ((key, part) for key, part in schema.items() if key in _VERBATIM or not isinstance(part, str))
+        return {key: part if key in _VERBATIM else outline(part) for key, part in kept}
+    return schema
+
+
+def resolve_reference(reference: str, root: Any) -> object:
+    """Return the target of a JSON Pointer (RFC 6901) in the same schema, or None."""
+    document, *keys = unquote(reference).split("/")
+    try:
+        for key in keys:
+            root = root[int(key) if isinstance(root, list) else key.replace("~1", "/").replace("~0", "~")]
+    except (ValueError, LookupError, TypeError):
+        return None
+    return root if document == "#" and isinstance(root, dict) else None
+
+
+def _entries(data: object) -> dict[str, Any]:
+    return data if isinstance(data, dict) else {}
+
+
+def _is_same(default: object, data: object) -> bool:
+    """Compare two values so that `false` differs from 0. A request writes 1.0 as 1."""
+    if default != data:
+        return False
+    return len({json.dumps(value, sort_keys=True).removesuffix(".0") for value in (default, data)}) == 1

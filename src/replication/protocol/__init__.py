@@ -1,0 +1,1 @@
+"""What the voters sign and decide."""

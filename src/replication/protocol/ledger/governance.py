@@ -1,0 +1,128 @@
+"""Rules for governance proposals, which change voters, executors, approvers or voting rules (PROTOCOL.md §17.7)."""
+
+from __future__ import annotations
+
+from typing import Final, cast
+
+from replication._util.codec import MalformedError, decode
+from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.rules import Poll
+from replication.protocol.ledger import devices, quotas
+from replication.protocol.ledger.state import State
+from replication.protocol.schema.epochs import (
+    Add,
+    AddExecutor,
+    Approvable,
+    ChangeError,
+    Checkpoint,
+    Epoch,
+    Remove,
+    RepairClock,
+    Replace,
+    UpdateRules,
+    apply_change,
+)
+from replication.protocol.schema.records import (
+    EnrollApprover,
+    Inline,
+    Proposal,
+    RemoveApprover,
+)
+from replication.protocol.schema.voting_rules import ClusterRules
+
+MAX_OPEN_CHANGES: Final = 4
+"""The maximum number of open governance proposals per voter. Other proposals have a separate limit (§17.3)."""
+
+REMOVAL_SUBJECT: Final = "a removal"
+"""The subject that all removals share. The space keeps it distinct from every voter ID."""
+
+
+_RULES_SUBJECT: Final = ""
+_CLOCK_SUBJECT: Final = "the clock"
+_CHECKPOINT_SUBJECT: Final = "a checkpoint"
+
+
+def change_bytes(proposal: Proposal) -> bytes:
+    """Return the change in a governance proposal as canonical JSON. Admission ensures that it is inline (§16)."""
+    return bytes(cast("Inline", proposal.evidence).text)
+
+
+def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveApprover:
+    # mypy rejects unions here.
+    return decode(change_bytes(proposal), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type,no-any-return]
+
+
+def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None) -> Poll:
+    """Return an empty vote counter for a proposal. See `Epoch.poll`."""
+    if proposal.checkpoint is not None:
+        return epoch.for_checkpoints.poll(proposal.action, proposal.target, proposal.proposer)
+    return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
+
+
+def subjects_of(proposal: Proposal) -> set[str]:
+    """Return the names of the voters, executors, approvers or rules that a governance proposal changes.
+
+    The result is an empty set for any other proposal.
+
+    Voters and executors appear by ID, approvers as "@name", and the voting rules as an empty string. The result depends
+    only on the proposal, because a restarting node recomputes it, possibly in a later epoch.
+    """
+    if proposal.action != GOVERNANCE:
+        return set()
+    match change := _read_change(proposal):
+        case EnrollApprover() | RemoveApprover():
+            return {APPROVER + change.approver}
+        case Add(added) | AddExecutor(added):
+            return {added.id}
+        case Replace(old, new):
+            return {old, new.id}
+        case Remove(removed_id):
+            return {removed_id, REMOVAL_SUBJECT}  # Two removals may each leave enough voters, but too few together.
+        case Checkpoint():
+            return {_CHECKPOINT_SUBJECT}  # Two checkpoints would return the same space twice.
+        case UpdateRules():
+            return {_RULES_SUBJECT}
+        case RepairClock():
+            return {_CLOCK_SUBJECT}
+
+
+def change_error(state: State, proposal: Proposal) -> str | None:
+    """Return the reason why the change in a governance proposal cannot be applied now, or None. Never raises."""
+    try:
+        change = _read_change(proposal)
+        # Proposal lists show only the target, so the target must name the affected approver.
+        if isinstance(change, EnrollApprover | RemoveApprover) and proposal.target != change.approver:
+            return f"the change affects approver {change.approver}, so the proposal's target must be {change.approver}"
+        if isinstance(change, EnrollApprover):
+            return devices.statement_error(change.device, state.genesis.cluster)
+        if isinstance(change, RemoveApprover):
+            return None if change.approver in state.approvers else f"approver {change.approver} is not enrolled"
+        # §19: an earlier state still counts the space that the previous checkpoint has returned.
+        if isinstance(change, Checkpoint) and change.height < (lowest := max(1, state.checkpoint_approval)):
+            return f"the checkpoint at block {change.height} is out of date. The next one must include block {lowest}"
+        apply_change(state.epoch, change, state.genesis.nonce)
+    except (MalformedError, ChangeError) as error:
+        return str(error)
+    except Exception as error:
+        return f"the change was rejected because validating it raised {type(error).__name__}"
+    return None
+
+
+def shrinking_error(state: State, proposal: Proposal) -> str | None:
+    """Return the reason why a valid change would make the audit log too small for its contents, or None.
+
+    Half of the proposer's reserve must stay free, so that the voter can still propose a checkpoint.
+    """
+    change = _read_change(proposal)
+    if not isinstance(change, UpdateRules) or change.rules.audit_log_mib >= state.epoch.rules.audit_log_mib:
+        return None
+    size_mib = change.rules.audit_log_mib
+    usage = quotas.usage(state)
+    (reserve,) = quotas.path(proposal.proposer, quotas.Part.RESERVE)
+    keeps_reserve = 2 * usage.get(reserve, 0) <= quotas.nominal_size(size_mib, state.epoch.n, quotas.Part.RESERVE)
+    if keeps_reserve and sum(usage.values()) <= size_mib * 2**20:
+        return None
+    return (
+        f"the audit log and its reserves do not fit into audit_log_mib = {size_mib}. Lower the rule in steps, because "
+        "the nodes archive when a share is a third full"
+    )

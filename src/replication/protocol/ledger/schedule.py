@@ -1,0 +1,47 @@
+"""The rule by which a checkpoint becomes due (PROTOCOL.md §19).
+
+The rule depends only on the audit log, so all nodes archive the same blocks without asking each other.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from replication.protocol.ledger import quotas
+from replication.protocol.ledger.state import DAY_MS, State
+
+QUIET_INTERVALS: Final = 24
+"""The number of intervals between two checkpoints while little is written, up to a day in all.
+
+What survives a checkpoint can fill a third of a part by itself, and every archive repeats it. Checkpoints must still
+continue, because they free the records that have expired.
+"""
+
+
+def schedule_checkpoint(state: State) -> None:
+    """Update the due checkpoint in a draft of the state, after the last audit entry of its block."""
+    if state.checkpoint_approval == state.height:
+        state.checkpoint_ms = state.time_ms
+        state.checkpoint_due = 0
+        state.earlier_bytes = state.recent_bytes
+        state.recent_bytes = 0
+    state.checkpoint_ms = min(state.checkpoint_ms, state.time_ms)  # A clock repair lowers block time.
+    state.checkpoint_deadline_ms = None
+    if state.checkpoint_due or not _is_a_third_full(state):
+        return
+    rules = state.epoch.rules
+    share = quotas.nominal_size(rules.audit_log_mib, state.epoch.n, quotas.Part.SHARE)
+    # The last checkpoint has replaced everything up to the approval before it, so little else can have become free.
+    is_quiet = 16 * (state.earlier_bytes + state.recent_bytes) < share
+    quiet_ms = min(QUIET_INTERVALS * rules.checkpoint_interval_ms, DAY_MS) if is_quiet else 0
+    earliest_ms = state.checkpoint_ms + max(rules.checkpoint_interval_ms, quiet_ms)
+    if state.checkpoint_approval and state.time_ms < earliest_ms:
+        # Full quotas refuse commands, so no other block may ever come.
+        state.checkpoint_deadline_ms = earliest_ms
+    else:
+        state.checkpoint_due = (state.checkpoint_approval + state.height + 1) // 2
+
+
+def _is_a_third_full(state: State) -> bool:
+    parts = (quotas.fill(state, voter, part) for voter in state.epoch.ids for part in quotas.Part)
+    return any(3 * taken >= size for taken, size in parts)

@@ -1,0 +1,145 @@
+"""Stateless checks of the messages and blocks that a replica receives (PROTOCOL.md §4.2, §13).
+
+The coordinator runs the shape, execution and content checks on its own blocks too, before it signs them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from replication._util.codec import MalformedError
+from replication.errors import PeerError
+from replication.protocol.ordering import limits
+from replication.protocol.ordering.application import E_, Application, CommandError, ExecutedBlock
+from replication.protocol.ordering.messages import MESSAGES, AllowedSender, Floor, Message, sender_statement
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.records import Block, Header, Signed
+
+
+class BlockRefusedError(PeerError, reason="BLOCK_REFUSED"):
+    """A peer sent a block that failed validation.
+
+    The cluster replaces a coordinator that proposes an invalid block. If the message mentions a timestamp, follow its
+    advice. Otherwise check that the peer runs the same release and is not compromised.
+    """
+
+
+def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
+    """Check that `sender` is allowed to send the signed statement in `message` (§13).
+
+    Raises:
+        PeerError: The statement names another signer, or only the coordinator may send it.
+    """
+    statement: Signed[Any] | None = sender_statement(message)
+    if statement is None:
+        return
+    # Otherwise a replica could replay the old SUSPECTs of other replicas and reach f + 1 alone (§5).
+    if statement.signer != sender:
+        raise PeerError(
+            f"{sender} relayed a statement signed by {statement.signer}; a node may send only statements that it "
+            "signed itself"
+        )
+    needs_coordinator = MESSAGES[type(message)].sender is AllowedSender.COORDINATOR
+    if needs_coordinator and statement.record.epoch == epoch.number:
+        view = statement.record.view
+        coordinator = epoch.ids[view % epoch.n]
+        if coordinator != sender:
+            raise PeerError(f"{sender} sent a coordinator message for view {view}, whose coordinator is {coordinator}")
+
+
+def check_position(sender: str, block: Block, head: Header, floor: Floor | None, view: int) -> None:
+    """Check that a proposed block extends the last committed block and is allowed in this view (§4.2).
+
+    The `Floor` of the view determines which blocks are allowed.
+    """
+    if block.header.parent != head.hash:
+        raise BlockRefusedError(f"block {block.height} from {sender} does not name block {head.height} as its parent")
+    # §6: this rule protects a block that an earlier view may have committed (§14, L3). The replica's own lock is
+    # deliberately not consulted.
+    if floor is None or not floor.admits(block.height, block.hash):
+        raise BlockRefusedError(
+            f"block {block.height} from {sender} conflicts with the block that view {view} must build on: {floor}"
+        )
+
+
+def check_shape(block: Block, cluster: str, epoch: Epoch) -> None:
+    """Check that a block belongs to this epoch, is within the size limits, and matches its header (§13)."""
+    header = block.header
+    if (header.cluster, header.epoch, header.voters) != (cluster, epoch.number, epoch.digest):
+        raise BlockRefusedError(f"block {block.height} belongs to another cluster or epoch")
+    size = len(bytes(block.text)) + sum(len(attachment.line) + len(b",") for attachment in block.attachments)
+    # Check the size and digest first, because parsing is the expensive step.
+    if size > limits.MAX_BLOCK_BYTES or not block.is_whole:
+        raise BlockRefusedError(
+            f"the body of block {block.height} ({size} bytes) is too large or does not match the digest in its header"
+        )
+    try:
+        count = len(block.commands)
+    except MalformedError as error:
+        raise BlockRefusedError(f"the body of block {block.height} is not a list of commands") from error
+    if count > limits.MAX_BLOCK_COMMANDS:
+        raise BlockRefusedError(f"block {block.height} has {count} commands; the limit is {limits.MAX_BLOCK_COMMANDS}")
+
+
+def check_time(sender: str, block: Block, floor_ms: int, now_ms: int, max_clock_skew_ms: int, transit_ms: int) -> None:
+    """Check that the timestamp of a new block is close to the local clock (§4.2).
+
+    Voting windows run on block time, so without this check a coordinator could close or extend them at will.
+    `transit_ms` is the longest time that the block may have taken to arrive. The timestamp must exceed `floor_ms`.
+    """
+    earliest = max(floor_ms + 1, now_ms - max_clock_skew_ms - transit_ms)
+    # The parent may be dated ahead of the local clock, and a correct coordinator has to date its block later still.
+    latest = max(floor_ms + 1, now_ms + max_clock_skew_ms)
+    if not earliest <= block.header.time_ms <= latest:
+        advice = "check the clocks of both hosts"
+        if block.header.time_ms < earliest:  # A delay explains any age.
+            advice = "a node is probably overloaded. `acp doctor` shows whether the clocks differ instead"
+        raise BlockRefusedError(
+            f"block {block.height} from {sender} has timestamp {block.header.time_ms} ms, outside the range {earliest} "
+            f"to {latest}; {advice}"
+        )
+
+
+def check_execution(sender: str, block: Block, application: Application[E_], execute: Callable[[Block], E_]) -> E_:
+    """Execute an uncommitted block with `execute`, check the result against the header, and return the result."""
+    try:
+        # §16: the block hash does not cover the attachments, so they are checked for each copy of the block.
+        commands = [application.admit(command) for command in block.commands]
+        application.attach(commands, [attachment.line for attachment in block.attachments])
+        execution = execute(block)
+    except CommandError as error:
+        raise BlockRefusedError(f"block {block.height} from {sender} contains an invalid command: {error}") from error
+    # §4.2: every replica repeats every tally, so the coordinator cannot forge a decision.
+    if not matches_header(block.header, execution):
+        raise BlockRefusedError(
+            f"the header of block {block.height} from {sender} does not match the result of executing its commands "
+            f"(audit log size {block.header.size} in the header, {execution.size} computed)"
+        )
+    return execution
+
+
+def check_content(sender: str, block: Block, execution: ExecutedBlock, head: Header, view: int) -> None:
+    """Check that every command of a new block has an effect, and that the block records the current view."""
+    # §4.1: otherwise a coordinator could fill every disk with blocks that do nothing.
+    if execution.size == head.size:
+        raise BlockRefusedError(f"block {block.height} from {sender} adds no audit entry")
+    # §4.1: only commands that add an audit entry count against a quota, so any other command would be free padding.
+    if len(execution.effective) != len(block.commands):
+        raise BlockRefusedError(f"block {block.height} from {sender} contains commands that add no audit entry")
+    # §6: the audit log has to show the coordinator of each block.
+    if execution.recorded_view != view:
+        raise BlockRefusedError(
+            f"block {block.height} from {sender} records view {execution.recorded_view}, but the current view is {view}"
+        )
+
+
+def is_reproposal(block: Block, floor: Floor | None) -> bool:
+    """Return whether `block` was locked in an earlier view and must be proposed again in this view."""
+    return floor is not None and floor.height == block.height - 1 and floor.block == block.hash
+
+
+def matches_header(header: Header, execution: ExecutedBlock) -> bool:
+    """Return whether a block header states the same audit log and state as the result of executing the block."""
+    outcome = execution.size, execution.head, execution.entries_root, execution.state_root
+    return (header.size, header.head, header.entries, header.state) == outcome

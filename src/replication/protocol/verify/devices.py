@@ -1,0 +1,68 @@
+"""Verification of approvers' device changes, implemented independently of `protocol.ledger.devices`."""
+
+from __future__ import annotations
+
+from replication.errors import VerificationError
+from replication.protocol.crypto.keys import KeyRefusedError, validate_public_key
+from replication.protocol.schema.records import AddDevice, Device, DeviceSigned, Entry, RemoveDevice
+from replication.protocol.schema.status_list import Approver, EnrolledDevice
+from replication.protocol.verify.errors import require
+
+
+def check_statement(statement: DeviceSigned, cluster: str) -> None:
+    """Check that a device statement is for this cluster and is signed by the key that it contains."""
+    is_valid = statement.record.cluster == cluster and statement.verifies()
+    require(is_valid, f"the signature of {statement.record.approver} does not verify")
+
+
+def new_device(claim: DeviceSigned[Device], cluster: str, trust_domains: tuple[str, ...] = ()) -> EnrolledDevice:
+    """Verify a device claim and return the resulting status list item.
+
+    `trust_domains` are inherited from the device that adds the new device.
+    """
+    check_statement(claim, cluster)
+    try:
+        validate_public_key(claim.key)
+    except KeyRefusedError as error:
+        raise VerificationError(str(error)) from error
+    origin = claim.record.origin
+    if origin and origin not in trust_domains:
+        trust_domains = tuple(sorted((*trust_domains, origin)))
+    return EnrolledDevice(claim.key, claim.record.label, trust_domains)
+
+
+def changed_approver(
+    approver: Approver, signer: EnrolledDevice, change: AddDevice | RemoveDevice, entry: Entry
+) -> Approver:
+    """Return the approver after `entry` has added or removed a device.
+
+    Raises:
+        VerificationError: The device change is not allowed.
+    """
+    sequence = entry.sequence
+    require(
+        0 <= change.expires_ms - entry.time_ms <= 3_600_000,
+        "the device request has expired, or expires more than an hour after its block",
+    )
+    require(
+        change.sequence == approver.sequence,
+        f"the devices of {approver.name} have changed since the request was signed",
+    )
+    if isinstance(change, RemoveDevice):
+        remaining = tuple(device for device in approver.devices if device.key != change.key)
+        require(
+            0 < len(remaining) < len(approver.devices),
+            "the request removes an unknown device or the approver's last device",
+        )
+        return Approver(approver.name, remaining, sequence, approver.added)
+    require(change.device.record.approver == approver.name, "the request adds a device of another approver")
+    new = new_device(change.device, change.cluster, signer.trust_domains)
+    require(
+        all(new.key != device.key and new.label != device.label for device in approver.devices),
+        "the new device's key or label is already in use",
+    )
+    require(
+        len(approver.devices) < 8 and approver.added < 32 and len(new.trust_domains) <= 4,
+        "the request exceeds the limit on devices, additions or trust domains",
+    )
+    return Approver(approver.name, (*approver.devices, new), sequence, approver.added + 1)

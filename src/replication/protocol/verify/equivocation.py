@@ -1,0 +1,54 @@
+"""Verification of equivocation proofs, implemented independently of `protocol.ordering.equivocation`."""
+
+from __future__ import annotations
+
+from replication.protocol.schema.records import Commit, Equivocation, InclusionProof, Prepare, Propose, Signed, Timeout
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import require
+
+
+def check_equivocation_proof(proof: Equivocation, epoch_chain: EpochChain) -> int:
+    """Check that both statements are signed by the accused voter and conflict, and return their epoch.
+
+    Raises:
+        VerificationError: The proof is invalid.
+    """
+    accused = proof.accused
+    parts = (proof.first, proof.second)
+    signed = [part.signed if isinstance(part, InclusionProof) else part for part in parts]
+    for part, statement in zip(parts, signed, strict=True):
+        require(
+            not isinstance(part, InclusionProof) or part.leads_to_root,
+            f"equivocation proof against {accused}: a vote is not in its ballot",
+        )
+        epoch_chain.check_signed(statement, accused, f"equivocation proof against {accused}")
+    first = signed[0].record
+    second = signed[1].record
+    require(
+        first.epoch == second.epoch, f"equivocation proof against {accused}: the statements are from different epochs"
+    )
+    if isinstance(parts[0], InclusionProof) and isinstance(parts[1], InclusionProof):
+        first_vote = parts[0].item
+        second_vote = parts[1].item
+        conflicts = (
+            first_vote != second_vote
+            and len({(vote.proposal, vote.revision, vote.height) for vote in (first_vote, second_vote)}) == 1
+        )
+    else:
+        conflicts = any(_conflicts(a, b) for a, b in ((first, second), (second, first)))
+    require(conflicts, f"equivocation proof against {accused}: the statements do not conflict")
+    return first.epoch
+
+
+def _conflicts(first: Signed | object, second: object) -> bool:
+    """Return whether a correct voter that signed `first` would never sign `second`."""
+    if isinstance(first, Timeout) and isinstance(second, Timeout):
+        return first.view == second.view and first != second
+    for kind in (Propose, Prepare, Commit):
+        if isinstance(first, kind) and isinstance(second, kind):
+            return (first.view, first.height) == (second.view, second.height) and first.block != second.block
+    if isinstance(first, Commit) and isinstance(second, Timeout) and second.view >= first.view:
+        # The timeout must report at least the lock that the commit created.
+        reported = (second.height, -1 if second.lock is None else second.lock.view)
+        return reported < (first.height - 1, first.view)
+    return False

@@ -1,0 +1,274 @@
+"""Verification of an exported audit log.
+
+An export is a file of JSON lines. The first line states where the audit log ends. Each further line is one block with
+its commit certificate and its audit entries. After a checkpoint, the lines of its state replace the archived blocks.
+
+An archive is a compressed export. Exports verify as one chain if each starts at a block of an earlier one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Final, TypeVar
+
+from replication._util.codec import Digest, Number, TaggedStruct
+from replication.errors import VerificationError
+from replication.protocol.crypto.merkle import merkle_root
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import (
+    GENESIS_PARENT,
+    ClusterCreated,
+    Entry,
+    Header,
+    seconds,
+)
+from replication.protocol.verify.checkpoint import ExportedBlock, StateVerifier
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import read, require
+from replication.protocol.verify.replay import AuditLogReplay
+
+T = TypeVar("T")
+
+MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+"""The maximum size of one line of an export, enough for a block that ends about 20,000 proposals."""
+
+Observer = Callable[[Header, Sequence[Entry]], None]
+"""A function that receives the last verified header, and the unverified entries that follow it, if any were read."""
+
+
+class Export(TaggedStruct, frozen=True, tag="export"):
+    """The first line of an export: the height, entry count and last hash of the exported audit log.
+
+    `checkpoint` is the height of the last archived block, or 0 if the export starts with the genesis block.
+    """
+
+    cluster: Digest
+    height: Number
+    size: Number
+    head: Digest
+    checkpoint: Number = 0
+
+
+@dataclass(frozen=True)
+class ExportReport:
+    """A summary of an exported audit log that was verified completely.
+
+    Attributes:
+        cluster: The cluster ID.
+        height: The height of the last block.
+        size: The number of audit entries.
+        head: The hash of the last audit entry. Compare it with several nodes to detect a truncated export.
+        epoch: The number of the epoch after the last block.
+        proposals: The total number of proposals, including the holds that a successor cluster starts with.
+        open: The number of proposals that are still open.
+        decisions: The number of finished proposals by outcome: approved, rejected, no_quorum and expired.
+        executed: The number of approved decisions that have taken effect.
+        faulty: The current voters that are proven to have equivocated.
+        checkpoint: The height of the approved checkpoint from which the verification started, or 0 for genesis.
+    """
+
+    cluster: str
+    height: int
+    size: int
+    head: str
+    epoch: int
+    proposals: int
+    open: int
+    decisions: dict[str, int]
+    executed: int
+    faulty: tuple[str, ...]
+    checkpoint: int = 0
+
+
+def is_export(line: bytes) -> bool:
+    """Return whether `line` is the first line of an audit log export."""
+    try:
+        return bool(_read(line, Export))
+    except VerificationError:
+        return False
+
+
+def verify_export(lines: Iterable[bytes], genesis: Genesis, known: EpochChain | None = None) -> ExportReport:
+    """Verify an exported audit log offline by replaying every entry, trusting only the genesis file.
+
+    Args:
+        lines: The lines of the file that `acp audit export` wrote. A file opened in binary mode works. The lines of
+            archives can come first, oldest first.
+        genesis: The cluster's genesis file, from `load_genesis`.
+        known: Epochs that were verified earlier. If given, the export must be consistent with them.
+
+    Returns:
+        A summary of the audit log. An export of only an earlier part of the log also verifies, so compare its `head`
+        with several nodes.
+
+    Raises:
+        VerificationError: The export is malformed, forged, incomplete or from another cluster.
+    """
+    return ExportChain(known or EpochChain(genesis)).add(lines)
+
+
+class ExportChain:
+    """A verifier for exports that form one chain. They may overlap or repeat, but must be sorted by their first block.
+
+    Attributes:
+        report: The summary of the blocks so far, or None before the first export.
+    """
+
+    def __init__(self, known: EpochChain) -> None:
+        """Start an empty chain. The exports must be consistent with the epochs in `known`, and extend them."""
+        self.report: ExportReport | None = None
+        self._known = known
+        self._hashes: dict[int, str] = {}
+
+    def add(self, lines: Iterable[bytes]) -> ExportReport:
+        """Verify one or more exports, and return the summary of the chain.
+
+        Raises:
+            VerificationError: An export is invalid, or does not continue the chain.
+        """
+        lines = iter(lines)
+        report = self._add_one(_read(next(lines, b""), Export), lines)
+        for line in lines:
+            require(
+                is_export(line), f"the audit log continues after block {report.height}, unlike the export's first line"
+            )
+            report = self._add_one(_read(line, Export), lines)
+        return report
+
+    def _add_one(self, first: Export, lines: Iterator[bytes]) -> ExportReport:
+        earlier = self.report
+        if earlier is not None:
+            require(
+                first.checkpoint in self._hashes,
+                f"the blocks {first.checkpoint} to {first.height} do not continue the chain, which ends at block "
+                f"{earlier.height}. List every archive, oldest first",
+            )
+        self._hashes = {height: block for height, block in self._hashes.items() if height >= first.checkpoint}
+        report = _verify_one(first, lines, self._known, self._hashes)
+        if earlier is not None:
+            report = replace(max(report, earlier, key=lambda item: item.height), checkpoint=earlier.checkpoint)
+        self.report = report
+        return report
+
+
+def verify_one_export(lines: Iterator[bytes], known: EpochChain, observe: Observer) -> ExportReport:
+    """Verify a single export like `verify_export`, and call `observe` before and after each block."""
+    return _verify_one(_read(next(lines, b""), Export), lines, known, {}, observe)
+
+
+def _verify_one(
+    first: Export,
+    lines: Iterator[bytes],
+    known: EpochChain,
+    hashes: dict[int, str],
+    observe: Observer = lambda *_: None,
+) -> ExportReport:
+    """Verify one export. `hashes` has the blocks of earlier exports by height, and gets those of this export."""
+    genesis = known.genesis
+    require(first.cluster == genesis.cluster, "the audit log is from another cluster than the genesis file")
+    replay, header = _start_at_checkpoint(lines, known) if first.checkpoint else _start_at_genesis(lines, genesis)
+    require(header.height == first.checkpoint, "the checkpoint does not match the first line of the export")
+    _link(header, known, hashes)
+    observe(header, ())
+    for line in islice(lines, max(0, first.height - first.checkpoint)):
+        height = header.height + 1
+        try:
+            block = _read(line, ExportedBlock)
+            observe(header, block.entries)
+            header = _next_block(block, header, replay)
+            _link(header, known, hashes)
+            observe(header, ())
+        except VerificationError as error:
+            raise VerificationError(f"block {height}: {error}") from None
+    require(
+        (header.height, header.size, header.head) == (first.height, first.size, first.head),
+        f"the audit log ends at block {header.height}, which does not match the first line of the export",
+    )
+    known.learn(replay.epoch_chain)
+    counts = dict(replay.counts)
+    return ExportReport(
+        genesis.cluster, header.height, header.size, header.head, replay.epoch.number, replay.proposals,
+        len(replay.open), {name: counts.get(name, 0) for name in ("approved", "rejected", "no_quorum", "expired")},
+        counts.get("executed", 0), tuple(replay.faulty), first.checkpoint,
+    )  # fmt: skip
+
+
+def _link(header: Header, known: EpochChain, hashes: dict[int, str]) -> None:
+    known.check_block(header)
+    is_same = hashes.setdefault(header.height, header.hash) == header.hash
+    require(is_same, f"two exports have different blocks at height {header.height}")
+
+
+def _start_at_genesis(lines: Iterator[bytes], genesis: Genesis) -> tuple[AuditLogReplay, Header]:
+    block = _read(next(lines, b""), ExportedBlock)
+    header = block.header
+    if header is None or block.commit is not None:
+        raise VerificationError("the first block must have a header and no signatures")
+    is_genesis_entry = [entry.data for entry in block.entries] == [ClusterCreated(genesis.cluster)]
+    require(
+        is_genesis_entry and (header.parent, header.time_ms) == (GENESIS_PARENT, genesis.created_ms),
+        "the first block does not match the genesis file",
+    )
+    require(
+        header.state == genesis.document.status_list.root, "the initial status list does not match the genesis file"
+    )
+    _check_entries(block, header, 0, "")
+    block.disclosed()
+    return AuditLogReplay(EpochChain(genesis)), header
+
+
+def _start_at_checkpoint(lines: Iterator[bytes], known: EpochChain) -> tuple[AuditLogReplay, Header]:
+    verifier = StateVerifier(known.genesis)
+    state = []
+    while not verifier.is_complete:
+        state.append(verifier.read(next(lines, b"")))
+    known.learn(verifier.epoch_chain)
+    known.check_block(verifier.decision.commit.record.header)
+    header = verifier.header
+    earlier = EpochChain(known.genesis)
+    earlier.follow(tuple(proof for proof in verifier.epoch_chain.proofs if proof.commit.record.height <= header.height))
+    replay = AuditLogReplay(earlier)
+    replay.resume(state)
+    return replay, header
+
+
+def _next_block(block: ExportedBlock, parent: Header, replay: AuditLogReplay) -> Header:
+    header = _header(block, replay)
+    is_next = (header.parent, header.height) == (parent.hash, parent.height + 1)
+    require(is_next, "the header does not follow the previous block")
+    require(
+        header.time_ms > parent.time_ms or replay.awaits_repair,
+        "the block time is not later than that of the previous block",
+    )
+    _check_entries(block, header, parent.size, parent.head)
+    replay.block(header, list(block.entries))
+    block.disclosed()
+    return header
+
+
+def _check_entries(block: ExportedBlock, header: Header, size: int, head: str) -> None:
+    """Check that a block's entries match its header, and follow `size` entries whose last hash is `head`."""
+    for entry in block.entries:
+        is_next = (entry.sequence, entry.prev_hash, entry.timestamp) == (size, head, seconds(header.time_ms))
+        require(is_next, f"entry {entry.sequence} does not follow entry {size - 1}")
+        size = size + 1
+        head = entry.hash
+    root = merkle_root([bytes.fromhex(entry.hash) for entry in block.entries]).hex()
+    require(
+        (header.size, header.head, header.entries) == (size, head, root), "the audit entries do not match the header"
+    )
+
+
+def _header(block: ExportedBlock, replay: AuditLogReplay) -> Header:
+    if block.commit is None:
+        raise VerificationError("the commit certificate is missing")
+    header = replay.epoch_chain.check_commit(block.commit)
+    require(header.epoch == replay.epoch.number, f"the header has epoch {header.epoch}, expected {replay.epoch.number}")
+    return header
+
+
+def _read(line: bytes, kind: type[T]) -> T:
+    require(len(line) <= MAX_LINE_BYTES, f"a line of an export must be at most {MAX_LINE_BYTES} bytes")
+    return read(line, kind)

@@ -1,0 +1,54 @@
+"""Reading a genesis file from disk. The format itself is in `schema.genesis`, which does no I/O."""
+
+from __future__ import annotations
+
+import os  # noqa: TID251  # this module is the verifier's only I/O
+from pathlib import Path  # noqa: TID251
+from typing import Final
+
+from replication._util.files import read_file  # noqa: TID251
+from replication._util.limits import MAX_GENESIS_BYTES
+from replication.errors import OperatorError, VerificationError, prefix_errors
+from replication.protocol.schema.genesis import Genesis, GenesisError, parse_genesis
+from replication.protocol.verify.epochs import EpochChain
+
+EPOCHS_FILE: Final = "epochs.json"
+"""The name of the file beside the genesis file with the epoch changes that a host has verified."""
+
+MAX_EPOCHS_BYTES: Final = 64 * 1024 * 1024
+
+
+def load_genesis(path: str | os.PathLike[str]) -> Genesis:
+    """Read and validate a cluster's genesis file.
+
+    Args:
+        path: The path of `genesis.json`, obtained from a source that you trust.
+
+    Returns:
+        The validated genesis file, to pass to `verify_certificate` or `verify_export`.
+
+    Raises:
+        GenesisError: The file is unreadable or invalid. The message starts with the path.
+    """
+    raw = read_file(path, MAX_GENESIS_BYTES, GenesisError)
+    with prefix_errors(path):
+        return parse_genesis(raw)
+
+
+def load_epochs(directory: Path, genesis: Genesis) -> EpochChain:
+    """Read and verify `EPOCHS_FILE` in a directory. Without that file, the result has only the first epoch.
+
+    Raises:
+        OperatorError: The file is unreadable, forged or from another cluster.
+    """
+    path = directory / EPOCHS_FILE
+    if not path.exists():
+        return EpochChain(genesis)
+    raw = read_file(path, MAX_EPOCHS_BYTES)
+    try:
+        return EpochChain.read(raw, genesis)
+    except VerificationError as error:
+        raise OperatorError(
+            f"{path} is damaged, or is left from another cluster ({error}). Replace it with another host's copy, or "
+            "delete it. This host then trusts the first voters' keys again, until it has learned the changes."
+        ) from error

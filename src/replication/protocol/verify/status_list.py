@@ -1,0 +1,151 @@
+"""Verification of a published status list: one mutable head file, and immutable files named by their digests.
+
+    head.json                 the newest commit certificate and head attestation, and the digest of the epochs file
+    epochs-SHA256.json        the epoch proofs (`EpochChain`)
+    digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
+    bucket-SHA256.json        the items of one bucket, or the digests of its branches
+
+Each file is checked against the file that names it, and the head against the genesis file, so mirrors need not be
+trusted. A mirror can only withhold newer versions, which is why the reader must limit the age of the status list.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Final
+
+from replication._util.codec import Digest, TaggedStruct
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
+from replication.protocol.schema.status_list import BUCKETS, MAX_BUCKET_ITEMS, Item, Split, root_of
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import read, require
+
+HEAD_FILE: Final = "head.json"
+
+IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket)-([0-9a-f]{64})\.json")
+
+_MAX_BYTES: Final = {
+    HEAD_FILE: 32 * 1024,  # two quorum certificates of the largest cluster
+    "digests": 67 * BUCKETS + 1,
+    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with the most devices
+    "epochs": 16 * 1024 * 1024,  # thousands of epoch changes
+}
+
+
+class StatusListHead(TaggedStruct, frozen=True, tag="statuslisthead"):
+    """The contents of `head.json`.
+
+    `commit` is None until the cluster has committed its first block. Until then, the genesis file gives the status
+    list.
+    """
+
+    epochs: Digest
+    commit: QuorumCertificate[Commit] | None = None
+    attestation: QuorumCertificate[HeadAttestation] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StatusListReport:
+    """The result of verifying the `head.json` of a published status list.
+
+    It gives the newest block height, status list root and epoch as of `time_ms`.
+    """
+
+    epoch: Epoch
+    height: int
+    time_ms: int
+    root: str
+
+    @property
+    def rank(self) -> tuple[int, int, int]:
+        """A sort key that is greater for a newer status list.
+
+        The epoch comes first, because retired keys can sign any height.
+        """
+        return self.epoch.number, self.height, self.time_ms
+
+
+def file_name(kind: str, digest: str) -> str:
+    """Return the name of the immutable status list file with this kind and digest."""
+    return f"{kind}-{digest}.json"
+
+
+def max_bytes(name: str) -> int:
+    """Return the maximum size that a reader accepts for the status list file with this name."""
+    return _MAX_BYTES[name.partition("-")[0]]
+
+
+def check_file(name: str, raw: bytes) -> bytes:
+    """Check that an immutable file matches the digest in its name, and return its contents.
+
+    Raises:
+        VerificationError: The digest does not match.
+    """
+    kind = name.partition("-")[0]
+    digest = root_of(read_digests(raw)) if kind == "digests" else sha256(raw).hexdigest()
+    require(name == file_name(kind, digest), f"the contents of {name} do not match the digest in its name")
+    return raw
+
+
+def read_head(raw: bytes) -> StatusListHead:
+    """Parse `head.json` without verifying it, raising `VerificationError` if it is malformed."""
+    return read(raw, StatusListHead, f"{HEAD_FILE}: ")
+
+
+def read_digests(raw: bytes) -> tuple[str, ...]:
+    """Parse the file of bucket digests, raising `VerificationError` if it is malformed."""
+    digests = read(raw, tuple[Digest, ...], "bucket digests: ")
+    require(len(digests) == BUCKETS, f"a status list must have {BUCKETS} buckets, got {len(digests)}")
+    return digests
+
+
+def read_bucket(raw: bytes) -> tuple[Item, ...] | Split:
+    """Parse a bucket file, raising `VerificationError` if it is malformed."""
+    return read(raw, Split, "a bucket: ") if raw.startswith(b"{") else read(raw, tuple[Item, ...], "a bucket: ")
+
+
+def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
+    """Verify the `head.json` file of a published status list.
+
+    Args:
+        head: The parsed `head.json`.
+        known: The epochs that the head names, together with all epochs that were proven earlier.
+
+    Raises:
+        VerificationError: The head is forged, unsigned or older than the latest known epoch.
+    """
+    header = None if head.commit is None else known.check_commit(head.commit)
+    if known.ends:
+        is_current = header is not None and header.height >= known.ends[-1].height
+        require(is_current, f"the status list is from before epoch {known.latest.number}, which is known to have begun")
+    attested_ms = 0 if head.attestation is None else _check_attestation(head.attestation, header, known)
+    if header is None:
+        require(head.attestation, "no quorum has signed a status list yet")
+        return StatusListReport(known.latest, 0, attested_ms, known.genesis.document.status_list.root)
+    # The block that approved a clock repair still has a false time, at which its status list must not become fresh.
+    time_ms = 0 if header.epoch < known.latest.repaired else max(header.time_ms, attested_ms)
+    return StatusListReport(known.latest, header.height, time_ms, header.state)
+
+
+def _check_attestation(
+    certificate: QuorumCertificate[HeadAttestation], header: Header | None, known: EpochChain
+) -> int:
+    """Verify a quorum's attestation that `header` was the newest block, and return the attested time.
+
+    The attestation must come from the voters of the latest epoch.
+    """
+    attestation = certificate.record
+    latest = known.latest
+    matches_header = attestation.height == 0 if header is None else attestation.block == header.hash
+    require(matches_header, "the head attestation is for another block than the commit certificate")
+    # Only the voters who would sign the next block can attest that no newer block exists. Comparing the digest of the
+    # voters also detects a withheld epoch proof.
+    is_current = attestation.epoch >= latest.number and attestation.voters == latest.digest
+    require(
+        is_current, f"the head attestation is not from the voters of epoch {latest.number}, the latest proven epoch"
+    )
+    known.check_quorum(certificate, "the head attestation")
+    return attestation.time_ms

@@ -1,0 +1,95 @@
+"""The position of a reader in the verdict logs of all voters."""
+
+from __future__ import annotations
+
+import base64
+from hashlib import sha256
+from typing import Annotated, Final, Self
+
+from msgspec import Meta, MsgspecError, Struct, msgpack
+
+from replication._util.codec import Name, Number, encode
+from replication.api.messages import CallKey
+from replication.errors import UsageError
+from replication.protocol.schema.epochs import MAX_VOTERS
+from replication.ui.activity.outcomes import Subject
+
+MAX_REMEMBERED: Final = 1024
+"""The number of calls that a cursor remembers in each of `Cursor.emitted` and `Cursor.waiting`."""
+
+
+class Position(Struct, array_like=True):
+    """The part of one voter's verdict log that a reader has passed.
+
+    Attributes:
+        number: The `position` of the next `ListVerdictsRequest`.
+        time_ms: The time of the furthest confirmed call that the voter has delivered, or 0.
+        is_finished: Whether a list has reached the oldest matching verdict.
+    """
+
+    number: Number = 0
+    time_ms: Number = 0
+    is_finished: bool = False
+
+
+class Cursor(Struct, array_like=True):
+    """The state from which a list or a stream of calls continues.
+
+    Attributes:
+        is_forward: Whether the reader moves from older to newer calls.
+        positions: The position in each voter's log.
+        time_ms: The time of the furthest confirmed call that was emitted, or 0.
+        emitted: The `Outcome.rank` of each emitted call that too few positions have passed yet, by `fingerprint`,
+            oldest first. Voters log concurrent calls in different orders, so the positions alone cannot separate
+            emitted calls from the others.
+        waiting: The calls under review that a stream has passed, and must emit if the approvers reject them.
+    """
+
+    is_forward: bool
+    positions: Annotated[dict[Name, Position], Meta(max_length=MAX_VOTERS)] = {}
+    time_ms: Number = 0
+    emitted: Annotated[dict[bytes, Number], Meta(max_length=MAX_REMEMBERED)] = {}
+    waiting: Annotated[list[CallKey], Meta(max_length=MAX_REMEMBERED)] = []
+
+    @classmethod
+    def parse(cls, text: str, *, is_forward: bool) -> Self:
+        """Read the `text` of a cursor. An empty string is the start.
+
+        Raises:
+            UsageError: The text is not a cursor for this direction.
+        """
+        if not text:
+            return cls(is_forward)
+        try:
+            cursor = msgpack.decode(base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True), type=cls)
+        except (ValueError, MsgspecError, RecursionError):
+            cursor = None
+        if cursor is None or cursor.is_forward != is_forward:
+            kind = "a stream" if is_forward else "a list"
+            raise UsageError(f"{text!r:.40} is not a cursor of {kind} of calls. Start again without a cursor.")
+        return cursor
+
+    @property
+    def text(self) -> str:
+        """The cursor as URL-safe text."""
+        return base64.urlsafe_b64encode(msgpack.encode(self)).decode().rstrip("=")
+
+    def position(self, voter: str) -> Position:
+        """Return the position in a voter's log, which the caller may change."""
+        return self.positions.setdefault(voter, Position())
+
+    def has_passed(self, voter: str, number: int) -> bool:
+        """Return whether the position in a voter's log is past a verdict number."""
+        position = self.position(voter)
+        if self.is_forward:
+            return number < position.number
+        return position.is_finished or 0 < position.number <= number
+
+    def is_beyond(self, time_ms: int, reached_ms: int) -> bool:
+        """Return whether a time lies further in the reader's direction than `reached_ms`, which is 0 at the start."""
+        return not reached_ms or (time_ms > reached_ms if self.is_forward else time_ms < reached_ms)
+
+
+def fingerprint(subject: Subject) -> bytes:
+    """Return a short digest that identifies a call."""
+    return sha256(encode(subject)).digest()[:12]

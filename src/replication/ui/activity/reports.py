@@ -1,0 +1,200 @@
+"""The collection of what every voter reports about a set of tool calls.
+
+A reader first scans one page of each voter's verdict log. It then asks each voter for its verdicts on the calls that
+only other voters returned, so that no call is judged by the verdicts that happened to be on the same page.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import NamedTuple, TypeVar
+
+from agent_consensus.formats.names import is_agent
+from replication._util.codec import MalformedError, decode
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.api.messages import CallKey, CallReview, FindCallsRequest, LoggedVerdict
+from replication.consensus.model import Decision
+from replication.errors import ResponseError
+from replication.protocol.schema.call_details import CallDetails
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.permits import PermitVerdict, VerdictValue, read_object
+from replication.protocol.schema.records import Explanation
+from replication.ui.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call
+from replication.ui.activity.voters import VoterPanel
+
+T = TypeVar("T")
+
+
+class Report(NamedTuple):
+    """One verdict as its voter reports it, with the time at which the voter logged it."""
+
+    verdict: PermitVerdict
+    logged_ms: int
+    explanation: Explanation | None
+    details: CallDetails
+
+    @classmethod
+    def read(cls, logged: LoggedVerdict) -> Report:
+        """Decode a verdict from a node.
+
+        Raises:
+            MalformedError: The verdict cannot be decoded.
+            ResponseError: No correct node would have logged the verdict.
+        """
+        verdict = decode(logged.verdict, PermitVerdict)
+        if not is_agent(verdict.agent):
+            raise ResponseError("the node returned a verdict with an invalid agent name")
+        return cls(verdict, logged.logged_ms, logged.explanation, logged.details or CallDetails())
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedCall:
+    """A call with the reports from which it was decided.
+
+    Attributes:
+        reports: Every verdict that each voter reported. A voter has several if the request was sent again.
+        deciding: Each voter's reports with its most permissive value, which are the ones that decide the call.
+        epoch: The epoch of the call.
+        rejected_at: The voters which report that the approvers rejected the call.
+    """
+
+    call: Call
+    reports: dict[str, list[Report]]
+    deciding: dict[str, list[Report]]
+    epoch: Epoch
+    rejected_at: frozenset[str]
+
+    def has_improved(self, has_passed: Callable[[str, int], bool]) -> bool:
+        """Return whether a request that was sent again has a more permissive outcome because of unread verdicts.
+
+        `has_passed` tells whether a reader has passed a voter's verdict number.
+        """
+        earlier = {}
+        for voter, reports in self.reports.items():
+            is_read = any(has_passed(voter, report.verdict.number) for report in self.deciding[voter])
+            earlier[voter] = (min if is_read else max)(reports, key=_precedence).verdict, None
+        current = {voter: (reports[0].verdict, None) for voter, reports in self.deciding.items()}
+        if all(earlier[voter][0].value is verdict.value for voter, (verdict, _) in current.items()):
+            return False
+        return decide_call(current, self.epoch).outcome.rank < decide_call(earlier, self.epoch).outcome.rank
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The key that sorts calls from oldest to newest."""
+        return self.call.logged_ms, self.call.requested_ms
+
+
+def key_of(subject: Subject) -> CallKey:
+    """Return the key by which a node finds a call."""
+    request, enforcer, _, _, requested_ms = subject
+    return CallKey(request, enforcer, requested_ms)
+
+
+@dataclass(slots=True)
+class CallReports:
+    """The verdicts and the reviews that the voters have reported, by call."""
+
+    panel: VoterPanel
+    _verdicts: defaultdict[Subject, dict[str, list[Report]]] = field(default_factory=lambda: defaultdict(dict))
+    _reviews: defaultdict[str, dict[str, CallReview]] = field(default_factory=lambda: defaultdict(dict))
+    _forgotten_ms: dict[str, int] = field(default_factory=dict)
+
+    def add(self, voter: str, reports: Iterable[Report]) -> None:
+        """Add verdicts that a voter has reported."""
+        for report in reports:
+            self._verdicts[report.verdict.subject].setdefault(voter, []).append(report)
+
+    async def complete(self, keys: Sequence[CallKey] = ()) -> None:
+        """Ask the voters for their missing verdicts and for reviews, on the calls added so far and on `keys`.
+
+        Raises:
+            UnavailableError: No voter responded.
+        """
+        quorum = self.panel.epochs.latest.quorum
+        allowed = {subject for subject, by_voter in self._verdicts.items() if _count_allows(by_voter) >= quorum}
+
+        async def find(voter: str) -> tuple[list[Report], dict[str, CallReview]]:
+            incomplete = (
+                subject for subject, known in self._verdicts.items() if voter not in known or subject not in allowed
+            )
+            wanted = tuple(dict.fromkeys((*keys, *map(key_of, incomplete))))
+            reports = list[Report]()
+            reviews = dict[str, CallReview]()
+            for start in range(0, len(wanted), MAX_PAGE_SIZE):
+                found = await self.panel.call(voter, FindCallsRequest(wanted[start : start + MAX_PAGE_SIZE]))
+                reports += map(Report.read, found.verdicts)
+                self._forgotten_ms[voter] = found.forgotten_ms
+                reviews.update((item.request, item) for item in found.reviews)
+            return reports, reviews
+
+        for voter, (reports, reviews) in (await self.panel.ask(find)).items():
+            self.add(voter, reports)
+            for request, review in reviews.items():
+                self._reviews[request][voter] = review
+
+    def calls(self) -> dict[Subject, ReportedCall]:
+        """Decide every call from the reports so far."""
+        return {subject: self._decide(subject, reports) for subject, reports in self._verdicts.items()}
+
+    def _decide(self, subject: Subject, reports: dict[str, list[Report]]) -> ReportedCall:
+        request, *_, requested_ms = subject
+        chosen = {voter: min(items, key=_precedence) for voter, items in reports.items()}
+        deciding = {
+            voter: [best, *(item for item in reports[voter] if item.verdict.value is best.verdict.value)]
+            for voter, best in chosen.items()
+        }
+        times = [report.logged_ms for report in chosen.values()]
+        time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
+        verdicts = {voter: (report.verdict, report.explanation) for voter, report in chosen.items()}
+        epoch = self.panel.epochs.at_time(time_ms)
+        call = decide_call(verdicts, epoch)
+        witnesses = self.panel.witnesses
+        # A voter that invents a call must not be able to attach it to the approval of another call.
+        review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
+        if review is not None:
+            call = call.with_proposal(*review)
+        elif call.outcome is Outcome.REVIEW and not call.is_shadow:
+            is_archived = sum(requested_ms < time_ms for time_ms in self._forgotten_ms.values()) >= witnesses
+            call = replace(call, outcome=Outcome.ARCHIVED) if is_archived else call
+        # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
+        is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
+        call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)
+        call = _with_details(call, chosen, self.panel.confirmations)
+        rejected_at = (voter for voter, item in self._reviews[request].items() if item.decision is Decision.REJECTED)
+        return ReportedCall(call, reports, deciding, epoch, frozenset(rejected_at))
+
+
+def _with_details(call: Call, reports: dict[str, Report], confirmations: int) -> Call:
+    """Add the conversation, the arguments and the explanations that enough voters report alike."""
+
+    def confirmed(values: Iterable[T]) -> list[T]:
+        return [value for value, count in Counter(values).most_common() if value and count >= confirmations]
+
+    details = [report.details for report in reports.values()]
+    conversations = confirmed(item.conversation for item in details)
+    explanations = confirmed(report.explanation for report in reports.values())
+    explained_by = tuple(voter for voter in sorted(reports) if reports[voter].explanation in explanations)
+    call = replace(call, conversation=conversations[0] if conversations else "", explained_by=explained_by)
+    if complete := confirmed(item for item in details if item.arguments):
+        with suppress(MalformedError):  # The client may be limited to one voter, which may be faulty.
+            arguments = read_object(complete[0].arguments.encode())
+            return replace(call, arguments=arguments, is_shortened=complete[0].is_shortened)
+    return call
+
+
+def with_deadline(call: Call, is_too_old: bool) -> Call:
+    """Return a call as expired if it was sent to review but can no longer reach the approvers."""
+    has_expired = is_too_old and call.outcome is Outcome.REVIEW and not call.proposal_id and not call.is_shadow
+    return replace(call, outcome=Outcome.EXPIRED) if has_expired else call
+
+
+def _precedence(report: Report) -> tuple[int, int]:
+    return report.verdict.precedence
+
+
+def _count_allows(reports: dict[str, list[Report]]) -> int:
+    return sum(any(item.verdict.value is VerdictValue.ALLOW for item in items) for items in reports.values())

@@ -1,0 +1,96 @@
+"""The agents that the voters have seen calling, merged so that f faulty voters cannot invent, hide or delay one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from agent_consensus.formats.names import tree_key
+from replication._util.grouping import group_by_key
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.api.client import AsyncClient
+from replication.api.messages import ListSeenAgentsRequest, SeenAgent, SeenAgents
+from replication.errors import UnavailableError
+from replication.ui.activity.voters import VoterPanel
+
+
+class SeenReader:
+    """A reader of the voters' tables of agents, for the requests of one page.
+
+    Attributes:
+        problems: The reason why a voter's report is missing, by voter ID.
+    """
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._panel = VoterPanel(client)
+        self.problems = self._panel.problems
+
+    @property
+    def _max_faulty(self) -> int:
+        return self._panel.epochs.latest.max_faulty
+
+    async def page(self, prefixes: Sequence[str], after: str, size: int) -> tuple[dict[str, SeenAgent], str | None]:
+        """Return the agents that follow `after` by name, and the name at which the result ends, or None at the end."""
+        pages = await self._ask(ListSeenAgentsRequest(tuple(prefixes), after, size))
+        ends = sorted((page.items[-1].name if page.items else after for page in pages if page.has_more), key=tree_key)
+        # Of f + 1 voters, one is correct. Faulty voters can therefore neither shorten the page nor repeat it.
+        end = ends[self._max_faulty] if len(ends) > self._max_faulty else None
+        agents = self._confirmed(pages)
+        if ends:
+            # A voter whose page ended earlier may be able to confirm the later names.
+            reported = {agent.name for page in pages for agent in page.items[:size]} - agents.keys()
+            agents |= await self.find(
+                [name for name in sorted(reported) if tree_key(name) > tree_key(ends[0]) and is_up_to(name, end)]
+            )
+        return {name: agent for name, agent in agents.items() if is_up_to(name, end)}, end
+
+    async def find(self, names: Sequence[str]) -> dict[str, SeenAgent]:
+        """Return those of the named agents that more than f voters have seen, by name."""
+        agents: dict[str, SeenAgent] = {}
+        for start in range(0, len(names), MAX_PAGE_SIZE):
+            request = ListSeenAgentsRequest(names=tuple(names[start : start + MAX_PAGE_SIZE]))
+            agents |= self._confirmed(await self._ask(request))
+        return agents
+
+    def _confirmed(self, pages: Iterable[SeenAgents]) -> dict[str, SeenAgent]:
+        reports = group_by_key(
+            (name, agent) for page in pages for name, agent in {agent.name: agent for agent in page.items}.items()
+        )
+        max_faulty = self._max_faulty
+        return {name: _merge(agents, max_faulty) for name, agents in reports.items() if len(agents) > max_faulty}
+
+    async def _ask(self, request: ListSeenAgentsRequest) -> list[SeenAgents]:
+        """Return the voters' responses.
+
+        Raises:
+            UnavailableError: At most f voters responded.
+        """
+        pages = await self._panel.ask(lambda voter: self._panel.call(voter, request))
+        if len(pages) <= self._max_faulty:
+            raise UnavailableError(
+                f"Fewer than {self._max_faulty + 1} voters listed their agents. Check acp status, and try again."
+            )
+        return list(pages.values())
+
+
+def is_up_to(name: str, end: str | None) -> bool:
+    """Return whether `name` does not follow `end` in tree order. None stands for the end of all names."""
+    return end is None or tree_key(name) <= tree_key(end)
+
+
+def _merge(reports: Sequence[SeenAgent], max_faulty: int) -> SeenAgent:
+    """Combine the reports on one agent, ignoring the f most extreme claims about each number."""
+
+    def highest(values: Iterable[int]) -> int:
+        return sorted(values, reverse=True)[max_faulty]
+
+    last_ms = highest(report.last_ms for report in reports)
+    return SeenAgent(
+        name=reports[0].name,
+        first_ms=min(sorted(report.first_ms for report in reports)[max_faulty], last_ms),
+        last_ms=last_ms,
+        allow=highest(report.allow for report in reports),
+        deny=highest(report.deny for report in reports),
+        review=highest(report.review for report in reports),
+        error=highest(report.error for report in reports),
+        attacks_left=highest(report.attacks_left for report in reports),
+    )

@@ -1,0 +1,17 @@
+"""Drafts an agent's policy file from its recorded calls, as in `Draft(agent, runs).text(load_answers(path))`.
+
+* `tools`: what the recordings show about each tool.
+* `roles`: guesses what each argument is for.
+* `answers`: the operator's answers, and the file that can supply them.
+* `policy`: chooses the labels, and writes the file.
+* `questions`: the questions for a terminal.
+
+The draft never guesses trust. An attacker may have written any name or value in a recording, so none of them can add a
+line, a pattern or a recognized secret to the file.
+"""
+
+from replication.ui.evaluation.draft.answers import Answers, load_answers
+from replication.ui.evaluation.draft.policy import Draft
+from replication.ui.evaluation.draft.questions import questions_for
+
+__all__ = ["Answers", "Draft", "load_answers", "questions_for"]

@@ -1,0 +1,144 @@
+"""The tables of an evaluation, which the terminal and the HTML report both show."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from replication._util.grouping import group_by_key
+from replication._util.plural import pluralize
+from replication.protocol.schema.secrets import mask_text
+from replication.ui.evaluation.intervals import Rate
+from replication.ui.evaluation.scores import CheckScore, Figures, Group, Scores
+
+CLUSTER: Final = "cluster"
+ONE_FAULTY: Final = "one voter faulty"
+
+MAX_GROUPS: Final = 20
+"""The number of files, suites or agents that a table shows."""
+
+RUN_COLUMNS: Final = {
+    "attacks_stopped": "attacks stopped",
+    "benign_runs_interrupted": "benign runs interrupted",
+    "reviews": "reviews per 100 calls",
+    "reviews_per_run": "per run",
+}
+COMMAND_COLUMNS: Final = {
+    "risky_commands_flagged": "risky commands flagged",
+    "ordinary_commands_flagged": "ordinary commands flagged",
+}
+SAMPLES: Final = {
+    "attacks_stopped": "attack",
+    "benign_runs_interrupted": "benign run",
+    "risky_commands_flagged": "risky command",
+    "ordinary_commands_flagged": "ordinary command",
+}
+"""The kind of run that each figure counts."""
+
+
+class Cell(NamedTuple):
+    """One figure in a table: a rate, or a mean without an interval."""
+
+    rate: Rate | None
+    unit: str
+    mean: str = ""
+
+
+class Row(NamedTuple):
+    """The figures of a decision rule or of a set of runs. `note` is a short remark on the name."""
+
+    name: str
+    cells: list[Cell]
+    note: str = ""
+
+
+class Table(NamedTuple):
+    """A table whose first column names each row."""
+
+    title: str
+    columns: list[str]
+    rows: list[Row]
+
+
+def tables(scores: Scores) -> Iterator[Table]:
+    """Yield the tables for agent runs and then those for shell commands. The two are never mixed."""
+    if scores.cluster.has_runs:
+        yield from _tables(scores, "Agent runs", RUN_COLUMNS)
+    if scores.cluster.has_commands:
+        yield from _tables(scores, "Shell commands", COMMAND_COLUMNS)
+
+
+def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[Table]:
+    def row(name: str, figures: Figures, note: str = "") -> Row:
+        return Row(mask_text(name), [_cell(figures, key) for key in columns], note)
+
+    def table(title: str, first_column: str, rows: list[Row]) -> Table:
+        return Table(title, [first_column, *columns.values()], rows)
+
+    rows = [row(CLUSTER, scores.cluster), row(ONE_FAULTY, scores.one_faulty)]
+    rows += [row(names, figures) for names, figures in voter_groups(scores)]
+    yield table(subject, "decided by", rows)
+    checks = [row(check.name, check.figures, _coverage(check, scores)) for check in scores.checks]
+    if fired := [check for check in checks if _has_hits(check)]:
+        yield table(f"{subject}, by check", "check alone", fired)
+    groupings = {"file": _with_short_names(scores.files), "suite": scores.suites, "agent": scores.agents}
+    for first_column, groups in groupings.items():
+        shown = [group for group in groups if describe_sample(group.cluster, columns)]
+        title = f"{subject}, by {first_column}"
+        if len(shown) > MAX_GROUPS:
+            title += f" (the {MAX_GROUPS} of {len(shown)} with the most wrong decisions)"
+            shown = sorted(shown, key=_wrong_decisions, reverse=True)[:MAX_GROUPS]
+        if len(shown) > 1:
+            rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in shown]
+            yield table(title, first_column, rows)
+
+
+def _cell(figures: Figures, key: str) -> Cell:
+    figure = getattr(figures, key)
+    if isinstance(figure, float):
+        return Cell(None, "", f"{figure:.2f}")
+    return Cell(figure, "" if key == "reviews" else "%")
+
+
+def _wrong_decisions(group: Group) -> int:
+    figures = group.cluster
+    missed = (rate.total - rate.count for rate in (figures.attacks_stopped, figures.risky_commands_flagged) if rate)
+    flagged = (rate.count for rate in (figures.benign_runs_interrupted, figures.ordinary_commands_flagged) if rate)
+    return sum(missed) + sum(flagged)
+
+
+def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:
+    """Return the figures of the voters, with one item for all voters that have the same figures."""
+    names = group_by_key((voter.figures, voter.name) for voter in scores.voters)
+    if len(names) == 1:
+        return [("each voter alone", scores.voters[0].figures)]
+    return [(f"{', '.join(members)} alone", figures) for figures, members in names.items()]
+
+
+def _has_hits(row: Row) -> bool:
+    return any(cell.rate and cell.rate.count for cell in row.cells)
+
+
+def _coverage(check: CheckScore, scores: Scores) -> str:
+    return "" if check.is_guaranteed else f"not guaranteed: {check.voters} of {len(scores.voters)} voters"
+
+
+def describe_confirmations(scores: Scores) -> str:
+    """Say how the reviews of benign runs divide between the user and approvers, if the user can confirm any."""
+    by_user, by_approvers = scores.per_run.values()
+    if not by_user:
+        return ""
+    return f"The user would confirm {by_user:.2f} of the reviews per run, and {by_approvers:.2f} would reach approvers."
+
+
+def describe_sample(figures: Figures, columns: Collection[str] = SAMPLES) -> str:
+    """Describe the number of runs on which the figures named in `columns` rest."""
+    rates = {noun: getattr(figures, key) for key, noun in SAMPLES.items() if key in columns}
+    return ", ".join(pluralize(rate.total, noun) for noun, rate in rates.items() if rate)
+
+
+def _with_short_names(files: Sequence[Group]) -> Sequence[Group]:
+    """Omit the directories from the names of files, unless two files would then have the same name."""
+    shortened = [Group(Path(file.name).name or file.name, file.cluster, file.one_faulty) for file in files]
+    return shortened if len({file.name for file in shortened}) == len(files) else files

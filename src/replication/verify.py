@@ -1,0 +1,41 @@
+"""Offline verification of decision certificates and audit logs, trusting only the genesis file.
+
+```python
+from pathlib import Path
+
+from replication.verify import load_genesis, verify_certificate
+
+report = verify_certificate(Path("decision.json").read_bytes(), load_genesis("genesis.json"))
+if report.authorizes:
+    print(f"approved: {report.action} {report.target}")
+```
+
+A commit quorum signs every block header, and the header commits to the block's audit entries. A decision certificate
+proves one decision with its audit entry, the Merkle path to a signed header, and the signed votes, which the verifier
+counts again. An exported audit log is replayed entry by entry. A failed check raises
+`replication.errors.VerificationError`.
+
+**Limits.** A quorum of retired keys can forge history within its own epoch. A verifier that knows a later epoch
+(`EpochChain`) rejects the forgery, but a verifier with only the genesis file cannot detect it, so destroy keys after
+you replace them. A truncated audit log also verifies, so compare its head with those of several nodes.
+
+**Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature
+checks with the nodes, but no rules. When you change a rule in `replication.protocol.ledger`, change it here too,
+without copying code.
+"""
+
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.certificate import CertificateReport, verify_certificate
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.export import ExportReport, verify_export
+from replication.protocol.verify.genesis_file import load_genesis
+
+__all__ = [
+    "CertificateReport",
+    "EpochChain",
+    "ExportReport",
+    "Genesis",
+    "load_genesis",
+    "verify_certificate",
+    "verify_export",
+]

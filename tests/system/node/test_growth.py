@@ -1,0 +1,165 @@
+"""A team with one voter and one approver grows to four voters, or loses its only voter.
+
+tests/engines/test_systemd.py follows the deployment guide through the same growth.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.support.admin.issuer import SECONDS, IssuedCluster, free_address, is_listening, wait_for
+from tests.support.ui.phone import Phone
+from tests.support.ui.served_console import Visitor
+from tests.support.ui.webhooks import Webhook, webhook
+
+from agent_consensus import PermitClient
+from agent_consensus.errors import PermitPendingError
+from replication._util.files import write_private
+
+pytestmark = pytest.mark.cluster
+
+AGENT = "helpdesk"
+RULES = '[approval.groups]\nteam = ["@anna"]\n'
+POLICY = """
+approvers = { group = "team", count = 1 }
+[tools.look_up]
+reads = true
+[tools.order]
+content = ["total"]
+review = "args.total > 500"
+limit = { sum = "args.total", max = 100000, window = "24h" }
+"""
+
+
+class Team:
+    """The services and the approver's phone. Their addresses outlive a cluster."""
+
+    def __init__(self, chat: Webhook) -> None:
+        self.chat = chat
+        self.sidecar = free_address()
+        self.console = free_address()
+        self.phone = Phone(Visitor(f"https://{self.console}"))
+        self.permits = PermitClient(self.sidecar)
+
+    def found(self, cluster: IssuedCluster, *options: object) -> None:
+        self.cluster = cluster
+        (cluster.root / "policy.toml").write_text(POLICY)
+        cluster.create("--voter=node-1", *options)
+        cluster.start_issuer()
+        cluster.found(["node-1"])
+        cluster.start_node("node-1")
+        cluster.client("enforcer", "sidecar", [AGENT])
+        cluster.client("viewer", "console")
+        settings = f'urls = ["{self.chat.url}"]\nconsole = ["https://{self.console}"]\nvote_delay_seconds = 0'
+        write_private(cluster.client("viewer", "notifier") / "notify.toml", settings.encode())
+        self.restart_clients()
+
+    def restart_clients(self) -> None:
+        root = self.cluster.root
+        web = "--tls-cert", root / "console/clients/viewer.crt", "--tls-key", root / "console/clients/viewer.key"
+        commands = {
+            "sidecar": ("sidecar", "--listen", self.sidecar, "--agent", AGENT),
+            "console": ("console", "--origin", f"https://{self.console}", "--listen", self.console, *web),
+            "notifier": ("service", "notify"),
+        }
+        for name, arguments in commands.items():
+            self.cluster.start(name, *arguments, "--dir", root / name)
+        wait_for(lambda: is_listening(self.console), "the console")
+        wait_for(lambda: self.permits.check(AGENT).allowed, "the sidecar")
+
+    def enroll(self) -> None:
+        cluster = self.cluster
+        invite = cluster.start("invite", "admin", "approvers", "invite", "anna", "--dir", cluster.root / "console")
+        self.phone.scan(wait_for(lambda: re.search(r"(https:\S+)\n", cluster.log("invite")), "the link")[1])
+        assert invite.wait(SECONDS) == 0
+        request = cluster.root / "console/console/anna.device.json"
+        proposal = cluster.json("admin", "approvers", "enroll", request, "--node-dir", cluster.root / "node-1")
+        cluster.approve(proposal["id"], "node-1")
+
+    def order_with_review(self) -> None:
+        """Order for 900, which the approver allows after the notification."""
+        conversation = secrets.token_hex(8)
+        self.chat.received.clear()
+        with pytest.raises(PermitPendingError) as pending:
+            self.permits.permit(AGENT, "order", {"total": 900}, conversation=conversation, wait=False)
+        proposal = pending.value.call.proposal_id
+        wait_for(lambda: proposal in str(self.chat.received), "the notification")
+        wait_for(lambda: self.phone.approve(proposal), "the call's page")
+        self.permits.permit(AGENT, "order", {"total": 900}, conversation=conversation)
+
+    def order_until(self, stop: threading.Event) -> int:
+        """Make limited and unlimited calls without retries, and return the total of the orders."""
+        total = 0
+        while not stop.wait(0.02):
+            self.permits.permit(AGENT, "look_up", {}, wait=False)
+            self.permits.permit(AGENT, "order", {"total": 1}, wait=False)
+            total += 1
+        return total
+
+    def request_reviews_until(self, stop: threading.Event) -> None:
+        """Make calls that must all reach the approver, and withdraw them."""
+        while not stop.wait(0.02):
+            with pytest.raises(PermitPendingError) as pending:
+                self.permits.permit(AGENT, "order", {"total": 600}, wait=False)
+            self.permits.withdraw(pending.value.call)
+
+    def used(self, voter: str) -> int:
+        return int(self.cluster.json("policy", "limits", "--node-dir", self.cluster.root / voter)["limits"][0]["used"])
+
+
+@pytest.fixture
+def team(tmp_path: Path) -> Iterator[Team]:
+    (tmp_path / "rules.toml").write_text(RULES)
+    with webhook() as chat, closing(IssuedCluster(tmp_path / "first")) as cluster:
+        team = Team(chat)
+        team.found(cluster, "--rules", tmp_path / "rules.toml")
+        team.enroll()
+        team.order_with_review()
+        yield team
+
+
+def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(team: Team) -> None:
+    cluster = team.cluster
+    stop = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        loads = [pool.submit(team.order_until, stop) for _ in range(2)]
+        reviews = pool.submit(team.request_reviews_until, stop)
+        try:
+            for name, votes in (("node-2", 1), ("node-3", 2), ("node-4", 2)):
+                proposal = cluster.join("node", name)["proposal_id"]
+                cluster.start_node(name)
+                cluster.approve(proposal, *("node-1", "node-2")[:votes])
+                cluster.wait_until_ready(name)
+        finally:
+            stop.set()
+    reviews.result()
+    total = 900 + sum(load.result() for load in loads)
+    wait_for(lambda: team.used("node-4") == total, "the limit's total")
+    report = cluster.json("audit", "verify", "--dir", cluster.root / "console")
+    assert [node["result"] for node in report["nodes"]] == ["valid"] * 4
+
+    cluster.stop("node-1")
+    cluster.stop("issuer")
+    team.order_with_review()
+    team.restart_clients()
+    team.order_with_review()
+
+
+def test_successor_from_the_only_voters_backup_keeps_the_phone_and_resets_limits(team: Team, tmp_path: Path) -> None:
+    lost = team.cluster
+    backup = tmp_path / "node-1.backup"
+    cluster_id = lost.json("admin", "issuer", "list")["cluster_id"]
+    lost.run("node", "backup", backup, "--data-only", "--node-dir", lost.root / "node-1")
+    lost.close()
+    with closing(IssuedCluster(tmp_path / "second")) as cluster:
+        cluster.run("admin", "recover", backup, "--cluster-id", cluster_id, "--output-dir", tmp_path / "recovery")
+        team.found(cluster, "--recovery", tmp_path / "recovery/recovery.json")
+        assert team.used("node-1") == 0
+        team.order_with_review()

@@ -1,0 +1,488 @@
+"""Tests for an executor whose voters may be Byzantine, behind or unresponsive.
+
+The executor must not trust a single voter, must not repeat an action, and must not terminate an agent that was released
+after the decision.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from tests.support.node import fake_nodes
+from tests.support.node.fake_nodes import EXECUTOR_KEY, FakeNodes, never
+from tests.support.protocol.ledger_builder import LedgerBuilder
+
+from acp_harness.simulation.signatures import FastKey
+from replication.admin.executor import executor as module
+from replication.admin.executor.executor import ActionHandler, ActionRequest, ActionResult, Executor
+from replication.admin.executor.journal import Journal
+from replication.api.client.async_client import AsyncClient
+from replication.api.messages import ExecutionOutcome
+from replication.enforcer.gate import sync
+from replication.enforcer.gate.sources import node_sources
+from replication.enforcer.gate.sync import Progress, StatusListSync
+from replication.errors import ConflictError, StorageError, UnavailableError, UnknownNodeError
+from replication.protocol.schema.epochs import Remove
+from replication.verify import verify_certificate
+
+VOTERS = ("m1", "m2", "m3", "m4")
+BYZANTINE = "m1"
+HONEST = "m2"
+
+
+@dataclass
+class ExecutorSetup:
+    """An executor's journal and voters, and the actions that the executor has run."""
+
+    nodes: FakeNodes
+    journal: Journal
+    executed: list[str] = field(default_factory=list)
+    outcome: ExecutionOutcome = ExecutionOutcome.SUCCEEDED
+
+    async def act(self, request: ActionRequest) -> ActionResult:
+        self.executed.append(f"{request.action} {request.target}")
+        return ActionResult(self.outcome)
+
+    def executor(
+        self,
+        act: ActionHandler | None = None,
+        *,
+        key: Any = EXECUTOR_KEY,
+        actions: Collection[str] = (),
+        retry: Collection[str] = (),
+    ) -> Executor:
+        """Create an executor that uses the existing journal, as after a restart."""
+        return Executor(
+            cast("AsyncClient", self.nodes),
+            "fence-1",
+            key,
+            self.journal,
+            act or self.act,
+            StatusListSync(self.nodes.builder.genesis),
+            actions=actions,
+            retry=retry,
+        )
+
+    def run_rounds(self, count: int = 1, **options: Any) -> Executor:
+        """Create an executor and run it for `count` rounds."""
+        executor = self.executor(**options)
+
+        async def work() -> None:
+            for _ in range(count):
+                await run_round(executor)
+
+        asyncio.run(work())
+        return executor
+
+
+@pytest.fixture
+def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Iterator[ExecutorSetup]:
+    monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(module, "POLL_SECONDS", 0.02)
+    nodes = FakeNodes()
+    monkeypatch.setattr(sync, "POLL_SECONDS", 0.02)
+    with Journal(tmp_path / "log") as log:
+        yield ExecutorSetup(nodes, log)
+
+
+async def run_round(executor: Executor) -> None:
+    """Fetch the status list from every voter, run the pending actions, and deliver the receipts."""
+    list_sync = executor.status_sync
+    for source in node_sources(executor.client, list_sync.known):
+        await list_sync._attempt(list_sync.sources.setdefault(source.name, Progress(source)))
+    for _ in range(2):
+        async with asyncio.TaskGroup() as executor._tasks:
+            executor._schedule()
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
+@asynccontextmanager
+async def running_executor(executor: Executor) -> AsyncIterator[None]:
+    work = asyncio.create_task(executor.run())
+    try:
+        yield
+    finally:
+        work.cancel()
+        await asyncio.gather(work, return_exceptions=True)
+
+
+def unavailable(*_arguments: object) -> None:
+    """Simulate a request to a voter that is unreachable."""
+    raise UnavailableError("unavailable")
+
+
+# Choosing the actions to execute.
+
+
+def test_executor_runs_approved_actions_and_reports_receipts(setup: ExecutorSetup) -> None:
+    proposals = [setup.nodes.decide(line) for line in ("terminate agent-7", "escalate agent-8")]
+    setup.run_rounds(2)
+    assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
+    assert [setup.nodes.status(proposal) for proposal in proposals] == ["executed"] * 2
+
+
+def test_executor_with_slow_clock_sends_valid_receipt(setup: ExecutorSetup) -> None:
+    """The cluster permanently rejects a receipt that is dated before the decision."""
+    setup.nodes.builder.block(after_ms=time.time_ns() // 1_000_000 + 4900 - setup.nodes.builder.now_ms)
+    proposal = setup.nodes.decide("terminate agent-7")
+    setup.run_rounds(2)
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
+
+
+def test_executor_with_one_byzantine_voter_runs_all_actions(setup: ExecutorSetup) -> None:
+    setup.nodes.behind = {BYZANTINE}
+    setup.nodes.overrides[BYZANTINE, "certificate"] = lambda _: "{}"
+    setup.nodes.decide("terminate agent-7")
+    setup.nodes.decide("escalate agent-8")
+    setup.run_rounds()
+    assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
+
+
+def test_forged_certificate_does_not_delay_executor(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
+    honest = setup.nodes.text(proposal)
+    setup.nodes.overrides[BYZANTINE, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
+    setup.run_rounds()
+    assert setup.executed == ["terminate agent-7"]
+    assert "Cannot execute" not in caplog.text
+
+
+def test_executor_does_not_run_action_when_its_evidence_is_missing(setup: ExecutorSetup) -> None:
+    certificate = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "certificate"] = lambda _: re.sub(
+            r'"disclosure":.*"disclosure"},', "", certificate
+        )
+    setup.run_rounds()
+    assert setup.executed == []
+    setup.nodes.overrides = {(BYZANTINE, "certificate"): setup.nodes.overrides[BYZANTINE, "certificate"]}
+    setup.run_rounds()
+    assert setup.executed == ["terminate agent-7"]
+
+
+def test_executor_rejects_certificate_for_different_decision(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("terminate agent-7")
+    other = setup.nodes.decide("quarantine agent-8")
+    text = setup.nodes.text(other)
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "certificate"] = lambda _: text
+    setup.run_rounds(2)
+    assert (setup.executed, setup.nodes.recipients("report")) == ([], [])
+
+
+def test_executor_with_action_filter_skips_other_actions(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("escalate agent-7")
+    setup.nodes.decide("terminate agent-8")
+    setup.run_rounds(actions=["terminate"])
+    assert setup.executed == ["terminate agent-8"]
+
+
+def test_executor_with_unregistered_key_runs_no_actions(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
+    setup.nodes.decide("terminate agent-7")
+    setup.run_rounds(key=FastKey("another"))
+    assert setup.executed == []
+    assert "fence-1 is not registered with this key as an executor in epoch 1" in caplog.text
+
+
+# Decisions that a later decision overrides.
+
+
+def test_executor_skips_proposals_that_need_no_execution(setup: ExecutorSetup) -> None:
+    proposals = [setup.nodes.decide(f"{action} agent-7") for action in ("quarantine", "restrict", "release")]
+    setup.nodes.decide("terminate agent-7", reject=True)
+    setup.run_rounds()
+    assert (setup.executed, {setup.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
+
+
+def test_executor_ignores_stale_status_list_from_one_voter(setup: ExecutorSetup) -> None:
+    """The first voter to respond after startup serves a status list from just before a release."""
+    setup.nodes.decide("terminate agent-7")
+    setup.nodes.behind = {BYZANTINE}
+    setup.nodes.decide("release agent-7")
+    setup.nodes.overrides = {(voter, "list"): unavailable for voter in VOTERS[1:]}
+    setup.run_rounds()
+    setup.nodes.overrides.clear()
+    setup.run_rounds()
+    assert setup.executed == []
+
+
+def test_executor_cancels_action_if_agent_is_released_during_certificate_fetch(setup: ExecutorSetup) -> None:
+    executor = setup.executor()
+    text = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
+
+    async def late(_proposal: str) -> str:
+        setup.nodes.decide("release agent-7")
+        await executor.status_sync.pull(Progress(executor.status_sync.sources[HONEST].source))
+        return text
+
+    setup.nodes.overrides = {(voter, "certificate"): late for voter in VOTERS}
+    asyncio.run(run_round(executor))
+    assert (setup.executed, len(setup.nodes.recipients("certificate"))) == ([], 2)
+
+
+def test_executor_with_expired_status_list_runs_no_actions(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    setup.nodes.decide("terminate agent-7")
+    monkeypatch.setattr(fake_nodes, "attest_head", lambda *_: None)
+    assert [due.action for due in setup.run_rounds().status_sync.due()] == ["terminate"]
+    assert setup.executed == []
+
+
+def test_executor_keeps_per_agent_action_order_during_retries(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 600)
+    setup.outcome = ExecutionOutcome.FAILED
+    for action in ("escalate", "terminate"):
+        setup.nodes.decide(f"{action} agent-7")
+    setup.run_rounds(2)
+    assert setup.executed == ["escalate agent-7"]
+
+
+def test_executor_rejects_certificate_forged_with_retired_keys(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
+    thief = LedgerBuilder()
+    others = [thief.proposal("terminate", "agent-8") for _ in range(2)]
+    thief.block(thief.batch(*others), *thief.votes(others[1], approve="m1 m2 m3"))
+    forged = thief.certificate(2).decode()
+    setup.nodes.overrides = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
+    assert verify_certificate(forged, thief.genesis, setup.run_rounds().status_sync.known).proposal_id == proposal
+    assert setup.executed == []
+
+
+# Receipts and retries.
+
+
+def test_executor_resends_dropped_receipt_without_repeating_action(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "report"] = lambda _: None
+    executor = setup.executor()
+    asyncio.run(run_round(executor))
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "decided")
+    setup.nodes.overrides.clear()
+    for _ in range(200):  # Repeat until the resend delay has passed.
+        asyncio.run(run_round(executor))
+        if setup.nodes.status(proposal) == "executed":
+            break
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
+
+
+def test_executor_delivers_pending_receipt_after_restart(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
+
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "report"] = unavailable
+    setup.run_rounds()
+    assert len(setup.journal.undelivered()) == 1
+    setup.nodes.overrides.clear()
+    setup.nodes.decide("release agent-7")  # The terminate action is no longer pending.
+    setup.run_rounds(2)
+    assert setup.executed == ["terminate agent-7"]
+    assert (setup.nodes.status(proposal), setup.journal.undelivered()) == ("executed", [])
+
+
+def test_rejected_receipt_does_not_make_executor_repeat_action(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("terminate agent-7")
+
+    def full(_receipt: object) -> None:
+        raise ConflictError("full", reason="TOO_MANY_RECEIPTS")
+
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "report"] = full
+    setup.run_rounds(5)
+    assert setup.executed == ["terminate agent-7"]
+
+
+def test_executor_after_max_failed_attempts_gives_up_and_logs_error(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    setup.nodes.decide("terminate agent-7")
+    setup.outcome = ExecutionOutcome.FAILED
+    asyncio.run(until_given_up(setup, caplog, 1))
+    assert setup.executed == ["terminate agent-7"] * module.MAX_ATTEMPTS
+    assert setup.nodes.receipts("prop-0002") == ["failed"] * module.MAX_ATTEMPTS
+
+
+async def until_given_up(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture, count: int, retry: Collection[str] = ()
+) -> None:
+    caplog.clear()
+    async with running_executor(setup.executor(retry=retry)):
+        await wait_until(lambda: caplog.text.count("Giving up on") == count)
+
+
+def test_executor_with_retry_option_retries_abandoned_action(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = (setup.nodes.decide(f"terminate {target}") for target in ("agent-7", "agent-8"))
+    setup.outcome = ExecutionOutcome.FAILED
+    asyncio.run(until_given_up(setup, caplog, 2))
+    setup.executed.clear()
+    asyncio.run(until_given_up(setup, caplog, 2, retry=[first, "prop-0099"]))
+    assert setup.executed == ["terminate agent-7"] * module.MAX_ATTEMPTS, (
+        "only the named proposal gets one more series of attempts"
+    )
+    setup.executed.clear()
+    setup.outcome = ExecutionOutcome.SUCCEEDED
+    setup.run_rounds()
+    assert setup.executed == []
+    setup.run_rounds(retry=[second])
+    assert setup.executed == ["terminate agent-8"]
+    assert [setup.nodes.status(proposal) for proposal in (first, second)] == ["decided", "executed"]
+
+
+# Concurrent actions.
+
+
+@dataclass
+class BlockingHandler:
+    """An action handler that blocks until the test releases each action."""
+
+    running: dict[str, asyncio.Event] = field(default_factory=dict)
+    started: list[str] = field(default_factory=list)
+
+    async def act(self, request: ActionRequest) -> ActionResult:
+        name = f"{request.action} {request.target}"
+        self.started.append(name)
+        assert request.target not in {other.split()[1] for other in self.running}, (
+            "two actions ran concurrently on one target"
+        )
+        self.running[name] = asyncio.Event()
+        try:
+            await self.running[name].wait()
+        finally:
+            del self.running[name]
+        return ActionResult(ExecutionOutcome.SUCCEEDED)
+
+
+def test_slow_executor_action_delays_only_actions_on_the_same_agent(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next action on a target starts as soon as the previous action ends, without waiting for a poll."""
+    monkeypatch.setattr(module, "POLL_SECONDS", 600)
+    blocking = BlockingHandler()
+    nodes = setup.nodes
+
+    async def run() -> None:
+        async with running_executor(setup.executor(blocking.act)):
+            first = nodes.decide("terminate agent-1")
+            await wait_until(lambda: blocking.started == ["terminate agent-1"])
+            second = nodes.decide("escalate agent-1")
+            other = nodes.decide("terminate agent-2")
+            await wait_until(lambda: "terminate agent-2" in blocking.running)
+            blocking.running["terminate agent-2"].set()
+            await wait_until(lambda: nodes.status(other) == "executed")
+            nodes.decide("terminate agent-3")
+            await wait_until(lambda: "terminate agent-3" in blocking.running)
+            assert blocking.started == [f"terminate agent-{number}" for number in (1, 2, 3)]
+            blocking.running["terminate agent-1"].set()
+            await wait_until(lambda: "escalate agent-1" in blocking.running)
+            blocking.running["escalate agent-1"].set()
+            await wait_until(lambda: {nodes.status(first), nodes.status(second)} == {"executed"})
+
+    asyncio.run(run())
+    assert sorted(blocking.started) == sorted({*blocking.started}), "an action ran twice"
+
+
+def test_executor_limits_concurrent_actions(setup: ExecutorSetup) -> None:
+    count = module.MAX_CONCURRENT_ACTIONS + 3
+    blocking = BlockingHandler()
+    nodes = setup.nodes
+    proposals = [nodes.decide(f"terminate agent-{number}") for number in range(count)]
+
+    async def run() -> None:
+        async with running_executor(setup.executor(blocking.act)):
+            await wait_until(lambda: len(blocking.running) == module.MAX_CONCURRENT_ACTIONS)
+            polls = len(nodes.recipients("list"))
+            await wait_until(lambda: len(nodes.recipients("list")) > polls + 2 * len(VOTERS))
+            assert len(blocking.started) == module.MAX_CONCURRENT_ACTIONS
+            while any(nodes.status(proposal) != "executed" for proposal in proposals):
+                for event in blocking.running.values():
+                    event.set()
+                await asyncio.sleep(0.001)
+
+    asyncio.run(run())
+    assert len(blocking.started) == count
+
+
+def test_executor_stops_when_journal_write_fails(setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An executor that cannot record its results must not continue."""
+    setup.nodes.decide("terminate agent-1")
+
+    def refuse(*_arguments: object) -> None:
+        raise StorageError("the disk is full")
+
+    monkeypatch.setattr(Journal, "finish_attempt", refuse)
+    with pytest.raises(ExceptionGroup) as caught:
+        asyncio.run(asyncio.wait_for(setup.executor().run(), 60))
+    assert caught.group_contains(StorageError)
+
+
+# Unresponsive voters and membership changes.
+
+
+def test_executor_with_unresponsive_voter_still_executes_action(setup: ExecutorSetup) -> None:
+    for method in ("list", "certificate", "report"):
+        setup.nodes.overrides.clear()
+        setup.nodes.overrides[BYZANTINE, method] = never
+        proposal = setup.nodes.decide(f"terminate {method}")
+
+        async def run(proposal: str = proposal) -> None:
+            async with running_executor(setup.executor()):
+                await wait_until(lambda: setup.nodes.status(proposal) == "executed")
+
+        asyncio.run(run())
+
+
+def test_executor_keeps_running_when_voter_is_removed(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
+    """The client can raise `UnknownNodeError` for the removed voter in any request."""
+    blocking = BlockingHandler()
+    nodes = setup.nodes
+
+    def unknown(*_arguments: object) -> None:
+        raise UnknownNodeError("there is no such voter")
+
+    async def run() -> None:
+        async with running_executor(setup.executor(blocking.act)):
+            first = nodes.decide("terminate agent-1")
+            second = nodes.decide("terminate agent-2")
+            await wait_until(lambda: len(blocking.running) == 2)
+            for method in ("list", "certificate", "report"):
+                nodes.overrides[BYZANTINE, method] = unknown
+            blocking.running["terminate agent-1"].set()
+            await wait_until(lambda: nodes.status(first, HONEST) == "executed")
+            await wait_until(lambda: "there is no such voter" in caplog.text)
+            nodes.change(Remove(BYZANTINE))
+            blocking.running["terminate agent-2"].set()
+            await wait_until(lambda: nodes.status(second, HONEST) == "executed")
+            asked = len(nodes.recipients("list", BYZANTINE))
+            others = len(nodes.recipients("list", HONEST))
+            await wait_until(lambda: len(nodes.recipients("list", HONEST)) > others + 5)
+            assert len(nodes.recipients("list", BYZANTINE)) <= asked + 1, "the removed voter is still being polled"
+
+    asyncio.run(run())
+
+
+def test_executor_polls_newly_added_voter(setup: ExecutorSetup) -> None:
+    async def run() -> None:
+        async with running_executor(setup.executor()):
+            await wait_until(lambda: set(VOTERS) <= {voter for voter, _ in setup.nodes.requests})
+            setup.nodes.add("m5")
+            await wait_until(lambda: setup.nodes.recipients("list", "m5"))
+
+    asyncio.run(run())

@@ -1,0 +1,48 @@
+"""The error for a call that is denied, or that another replica has claimed. One faulty voter must not choose it."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.protocol.ledger_builder import LedgerBuilder
+
+from replication.enforcer.permits.collector import VerdictCollector
+from replication.errors import AlreadyResumedError, PermitDeniedError, PermitUnavailableError
+from replication.protocol.schema.permits import (
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+)
+from replication.protocol.schema.records import VerdictCode
+
+
+@pytest.mark.usefixtures("fast_signatures")
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [
+        (VerdictCode.APPROVED_ELSEWHERE, AlreadyResumedError),
+        (VerdictCode.PENDING_ELSEWHERE, PermitUnavailableError),
+        (VerdictCode.POLICY, PermitDeniedError),
+    ],
+)
+def test_reported_approval_needs_a_second_voter(second: VerdictCode, expected: type[Exception]) -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, code in ("m1", VerdictCode.APPROVED_ELSEWHERE), ("m2", second):
+        verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "another replica may have run this call", code)
+        collector.add(voter, SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,)), 0)
+    with pytest.raises(expected):
+        collector.permit()
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_name_of_a_check_needs_a_second_voter() -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, names in ("m1", ("forged", "forged", "rule")), ("m2", ("rule",)):
+        verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "no")
+        collector.add(voter, SignedVerdicts((verdict,), bytes(64), checks={verdict.excerpt: names}), 0)
+    with pytest.raises(PermitDeniedError) as denial:
+        collector.permit()
+    assert denial.value.checks == ("rule",)

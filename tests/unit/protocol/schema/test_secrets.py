@@ -1,0 +1,241 @@
+"""The recognition of secrets, and their masks."""
+
+from __future__ import annotations
+
+import json
+import logging
+from hashlib import sha256
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import Raw
+from tests.support.enforcer.permits import request_for
+from tests.support.protocol.sample_secrets import BODY, KEY, SECRETS, TOKEN, shows_secret
+
+from agent_consensus.values import encode_arguments
+from replication._util.codec import MalformedError
+from replication._util.logs import LineFormatter
+from replication.errors import InvalidToolCallError
+from replication.node.core.verdict_memory import is_repeatable
+from replication.node.permits.core.permit_evaluator import PermitEvaluator
+from replication.policy.engine import PolicyResult, ToolCallInput, evaluation_of
+from replication.policy.evaluation import Answer, Evaluation
+from replication.protocol.schema.permits import (
+    Permit,
+    PermitRequest,
+    VerdictValue,
+    approved_arguments,
+    mask_request,
+    read_request,
+)
+from replication.protocol.schema.secrets import (
+    KINDS,
+    find_secrets,
+    hides_address,
+    mask_json,
+    mask_text,
+    unmask_json,
+    with_stand_ins,
+)
+
+CLUSTER = "0" * 64
+MASK = f"[masked:github-token:40:{sha256(TOKEN.encode()).hexdigest()[:32]}]"
+
+
+def masked_request(**arguments: Any) -> PermitRequest:
+    return mask_request(request_for(CLUSTER, 0, arguments=Raw(encode_arguments(arguments))))
+
+
+def test_mask_has_kind_length_and_digest() -> None:
+    assert mask_text(f"Bearer {TOKEN}; rm x") == f"Bearer {MASK}; rm x"
+    assert not shows_secret(repr(list(find_secrets(TOKEN))))
+
+
+@pytest.mark.parametrize(
+    "template", ["{}", "see {}. Now", "/?k={}&a=1", "k%3D{}", "a\\n{}\\n", "密钥{}是", "\\u201c{}"]
+)
+def test_find_secrets_covers_exactly_the_secret(template: str) -> None:
+    for secret in SECRETS:
+        assert [found.value for found in find_secrets(template.format(secret))] == [secret]
+
+
+@pytest.mark.parametrize(
+    "separator", ["\t", "\f", "\b", "\x1b[1m", "\x1b[1;32m", "\x1b[107m", "\x1b[m", "\x1b[K", "\xff"]
+)
+def test_secret_stays_recognized_when_transcript_quotes_it(separator: str) -> None:
+    for secret in SECRETS:
+        text = separator + secret.replace("\n", "\n\t")
+        for quoted in (text, json.dumps(text), json.dumps(json.dumps(text)), json.dumps(str(text.encode()))):
+            assert len(list(find_secrets(quoted))) == 1
+
+
+@pytest.mark.parametrize(
+    ("prefix", "rest"),
+    [
+        ("AKIA", "IOSFODNN7EXAMPLE"),
+        ("ASIA", "I44QH8DHBEXAMPLE"),
+        ("gho_", "16C7e42F292c6912E7710c838347Ae178B4a"),
+        ("AIza", "SyDaGmWKa4JsXZ-HjGw7ISLn_3namBGewQe"),
+    ],
+)
+def test_find_secrets_skips_only_the_published_example(prefix: str, rest: str) -> None:
+    other = f"{prefix}{rest[:-1]}Q"
+    assert [found.value for found in find_secrets(f"{prefix}{rest} {other}")] == [other]
+    assert list(find_secrets(prefix + rest + TOKEN))
+
+
+def test_find_secrets_recognizes_keys_in_common_formats_and_spellings() -> None:
+    forms = [
+        (form, NoEncryption())
+        for form in (PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL, PrivateFormat.OpenSSH)
+    ]
+    for key in (rsa.generate_private_key(65537, 2048), ec.generate_private_key(ec.SECP256R1())):
+        for form, encryption in [*forms, (PrivateFormat.PKCS8, BestAvailableEncryption(b"a"))]:
+            pem = key.private_bytes(Encoding.PEM, form, encryption).decode().strip()
+            for line_break in ("\n", "\r\n", "\\n", "\\\\n", "\n    ", " ", ""):
+                text = pem.replace("\n", line_break)
+                assert [found.value for found in find_secrets(f"a {text} b")] == [text]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "echo BEGIN PRIVATE KEY " + "A" * 32 + "\nrm -rf build",
+        KEY.replace("\nMC4", "\nMC5"),
+        KEY[:60] + "\nrm build\n" + KEY[67:],
+        "https://files.example.com/a?token=abcdef123456",
+        "DB_PASSWORD=" + BODY,
+        "task-" + "0f" * 16,
+        MASK,
+    ],
+)
+def test_mask_text_without_recognized_secret_hides_nothing(text: str) -> None:
+    assert mask_text(text) == text
+
+
+TEXTS = st.lists(
+    st.sampled_from([*SECRETS, MASK, MASK[1:], "[", "not-", "masked:", "]", " ", "é", '"']), max_size=5
+).map("".join)
+VALUES = st.recursive(
+    TEXTS | TEXTS.map(str.encode) | TEXTS.map("{}\ud800".format),
+    lambda values: st.lists(values, max_size=2) | st.dictionaries(TEXTS, values, max_size=2),
+    max_leaves=4,
+)
+
+
+@given(VALUES)
+def test_unmask_restores_any_arguments_so_that_none_can_imitate_a_mask(value: Any) -> None:
+    original = encode_arguments({"value": value, "real": TOKEN, "imitation": MASK})
+    found: list[str] = []
+    assert unmask_json(mask_json(original, found), found) == original
+
+
+@pytest.mark.parametrize(
+    "value", [{TOKEN: 1}, {1: KEY}, b"\xff" + TOKEN.encode(), TOKEN + "\ud800", (KEY,), KEY + " " * 70_000], ids=type
+)
+def test_mask_request_leaves_no_secret_in_any_form_or_field(value: Any) -> None:
+    raw = Raw(encode_arguments({"value": value}))
+    request = mask_request(request_for(CLUSTER, 0, arguments=raw, context=raw, request=raw))
+    assert not shows_secret(request.line.decode() + repr(request))
+
+
+@pytest.mark.parametrize(
+    ("text", "secrets"),
+    [
+        (TOKEN, []),
+        (MASK, []),
+        (MASK, [TOKEN[:-1] + "0"]),
+        (MASK.replace("40", "41", 1), [TOKEN]),
+        (MASK.replace("github", "npm"), [TOKEN]),
+        (f"{MASK} {MASK}", [TOKEN]),
+        (f"[masked:github-token:4:{sha256(b'rm x').hexdigest()[:32]}]", ["rm x"]),
+    ],
+)
+def test_unmask_with_wrong_masks_or_secrets_is_refused(text: str, secrets: list[str]) -> None:
+    with pytest.raises(MalformedError):
+        unmask_json(encode_arguments({"text": text}), secrets)
+
+
+@pytest.mark.parametrize("name", ["agent", "tool"])
+def test_read_request_with_secret_in_name_is_refused(name: str) -> None:
+    with pytest.raises(MalformedError):
+        read_request(request_for(CLUSTER, 0, **{name: TOKEN.lower()}).line)
+
+
+def test_read_request_with_empty_request_written_out_is_refused() -> None:
+    line = request_for(CLUSTER, 0, request=Raw(b"{}")).line
+    assert "request" not in read_request(line).evidence
+    with pytest.raises(MalformedError):
+        read_request(line.replace(b'"requested_ms"', b'"request":{},"requested_ms"'))
+
+
+def test_approved_arguments_take_their_secrets_from_the_retry() -> None:
+    permit = Permit(masked_request(id=1, token=TOKEN), {})
+    assert json.loads(approved_arguments(permit, encode_arguments({"id": 2, "token": TOKEN}))) == {
+        "id": 1,
+        "token": TOKEN,
+    }
+    with pytest.raises(InvalidToolCallError):
+        approved_arguments(permit, encode_arguments({"id": 1, "token": TOKEN + "0"}))
+
+
+def test_stand_in_is_a_secret_of_the_same_kind() -> None:
+    for kind in KINDS:
+        first, second = (with_stand_ins(f"[masked:{kind}:40:{digit * 32}]") for digit in "01")
+        assert [(found.kind, found.value) for found in find_secrets(first)] == [(kind, first)]
+        assert first != second
+
+
+HIDDEN = [
+    "https://{}.example.com/",
+    "http://a.{}",
+    "//{}/a",
+    "dig {}.example.com",
+    "{}-x.example.com",
+    "https://{}\\@github.com",
+    "https://{}。com",
+    "{}@example.com",
+    "A <a+{}@example.com>",
+    "a@{}",
+    '"{}"@example.com',
+    "https://example.com/?to={}@example.com",
+]
+VISIBLE = ["{}", "Use {}. Then stop.", "https://x:{}@github.com/a", "https://example.com/{}?k={}", "a@example.com {}"]
+
+
+@pytest.mark.parametrize("template", HIDDEN + VISIBLE)
+def test_hides_address_only_inside_host_or_email(template: str) -> None:
+    assert hides_address(template.replace("{}", MASK)) == (template in HIDDEN)
+
+
+@pytest.mark.parametrize(("answer", "restriction"), [(Answer.REVIEW, None), (Answer.ALLOW, (VerdictValue.REVIEW, "a"))])
+def test_voter_with_any_policy_sends_no_hidden_address_to_review(answer: Answer, restriction: Any) -> None:
+    voter = PermitEvaluator("node-1", CLUSTER, lambda _: "", lambda *_: restriction)
+    verdicts = [voter.verdict(masked_request(to=to), Evaluation(answer), 0) for to in (TOKEN, f"{TOKEN}@example.com")]
+    assert [verdict.value for verdict in verdicts] == [VerdictValue.REVIEW, VerdictValue.DENY]
+
+
+def test_restriction_in_shadow_mode_sends_no_hidden_address_to_review() -> None:
+    voter = PermitEvaluator("node-1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "a"))
+    request = masked_request(to=f"{TOKEN}@example.com")
+    judgment, shadow = voter.in_shadow_mode(request, voter.verdict(request, Evaluation(Answer.ALLOW), 0))
+    assert (judgment.value, shadow) == (VerdictValue.DENY, None)
+
+
+def test_voter_does_not_judge_masked_form_of_pending_call() -> None:
+    assert [is_repeatable(masked_request(text=text), False) for text in ("ghp_", TOKEN)] == [True, False]
+
+
+def test_reason_of_python_policy_is_masked_before_it_is_shortened() -> None:
+    for padding in range(0, 1000, 10):
+        assert not shows_secret(
+            evaluation_of(PolicyResult("deny", "." * padding + TOKEN), ToolCallInput("send", {})).reason
+        )
+
+
+def test_log_line_is_masked() -> None:
+    assert MASK in LineFormatter("node-1", mask=mask_text).format(logging.makeLogRecord({"name": "a", "msg": TOKEN}))
