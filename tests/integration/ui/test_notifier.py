@@ -56,9 +56,6 @@ class FakeClient:
     async def voters(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
-    async def epochs_for(self, _: ProposalInfo) -> None:
-        return None
-
     async def get_proposal(self, name: str) -> ProposalInfo:
         if name not in self.proposals:
             raise NotFoundError(f"{name} is archived", reason="ARCHIVED")

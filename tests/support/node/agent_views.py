@@ -97,7 +97,7 @@ class InProcessVoters:
     async def call_confirmed(self, request: Any) -> Any:
         return await self._respond(request, "m1")
 
-    async def call_once(self, request: Any, *, node: str, **_: Any) -> Any:
+    async def _call_once(self, request: Any, *, node: str, **_: Any) -> Any:
         response = await self._respond(request, node)
         return self.faults[node](request, response) if node in self.faults else response
 

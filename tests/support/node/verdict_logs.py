@@ -113,12 +113,12 @@ class LoggedVoters:
     def epoch_chain(self) -> EpochChain:
         return self._epochs
 
-    async def follow_epochs(self, *_: object, **__: object) -> None:
+    async def epoch(self, *_: object, **__: object) -> None:
         self._epochs.follow(
             tuple(epoch_proofs(self.ledger.store, self.ledger.epoch.number, self._epochs.latest.number))
         )
 
-    async def call_once(self, request: Any, *, node: str) -> Any:
+    async def _call_once(self, request: Any, *, node: str) -> Any:
         self.requests[node] += 1
         if node not in self.logs:
             await refuse(request, None)

@@ -177,8 +177,8 @@ def read_log(cluster: Cluster, tamper: Callable[[Any], Any], cursor: StreamCurso
     """Return the records of the decision log while node-1, the first voter to respond, tampers with its responses."""
 
     class Client(AsyncClient):
-        async def call_once(self, request: Any, *, node: str, **options: Any) -> Any:
-            response = await super().call_once(request, node=node, **options)
+        async def _call_once(self, request: Any, *, node: str, **options: Any) -> Any:
+            response = await super()._call_once(request, node=node, **options)
             if node == "node-1":
                 return tamper(response)
             await asyncio.sleep(0.02)

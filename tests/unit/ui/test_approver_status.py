@@ -41,7 +41,7 @@ def agreed(*responses: object, seconds: float = 30) -> Any:
 
     client: Any = SimpleNamespace(
         epoch_chain=lambda: SimpleNamespace(latest=epoch),
-        follow_epochs=lambda *_, **__: asyncio.sleep(0),
+        epoch=lambda *_, **__: asyncio.sleep(0),
         _call=ask,
         config=SimpleNamespace(discover_voters=True),
     )

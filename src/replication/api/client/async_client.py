@@ -35,7 +35,6 @@ from replication.api.messages import (
     ProposalStatus,
     VoteValue,
 )
-from replication.consensus.approval import GOVERNANCE
 from replication.consensus.evidence import copy_evidence
 from replication.consensus.holds import RELEASE
 from replication.errors import (
@@ -229,16 +228,8 @@ class AsyncClient:
         """
         return await self._call(request, **options)
 
-    async def call_once(self, request: messages.Request[T], *, node: str) -> T:
-        """Send a low-level request to one voter, and fail at once if its node is unavailable.
-
-        Args:
-            request: A request from `replication.api.messages`, which is internal.
-            node: The ID of the voter.
-
-        Returns:
-            The node's response.
-        """
+    async def _call_once(self, request: messages.Request[T], *, node: str) -> T:
+        """Send a request to one voter without retries. `VoterPanel` uses this, because it can do without a voter."""
         response: T = await self._transport.call_voter_once(node, _checked(request), self._timeout_seconds)
         return response
 
@@ -789,25 +780,10 @@ class AsyncClient:
             VerificationError: The node sent an invalid epoch proof.
         """
         epochs = self.epoch_chain()
-        await self.follow_epochs(epochs, **options)
+        await fetch_epochs(epochs, partial(self._call, **options))
+        if self._epochs is not None:
+            self._epochs.sync()
         return epochs.latest
-
-    async def epochs_for(self, *proposals: ProposalInfo, **options: Unpack[CallOptions]) -> EpochChain | None:
-        """Return the verified epoch history if any of the given proposals is a governance proposal.
-
-        The history is needed to show what a governance proposal changes.
-
-        Args:
-            *proposals: The proposals to describe.
-            **options: The call options `timeout_seconds` and `node`.
-
-        Returns:
-            The up-to-date epochs, or None if there is no governance proposal or the client has no genesis file.
-        """
-        if self.config.genesis is None or all(proposal.action != GOVERNANCE for proposal in proposals):
-            return None
-        await self.epoch(**options)
-        return self.epoch_chain()
 
     def epoch_chain(self) -> EpochChain:
         """Return the epochs that this client has verified so far. Later calls extend the same object.
@@ -823,20 +799,6 @@ class AsyncClient:
         if self._epochs is None:
             raise UsageError("Verification requires the genesis file. Specify the cluster directory with --dir DIR.")
         return self._epochs.chain
-
-    async def follow_epochs(self, known: EpochChain, **options: Unpack[CallOptions]) -> None:
-        """Bring a chain of verified epochs up to date.
-
-        Args:
-            known: The chain to extend with the epoch changes that it lacks.
-            **options: The call options `timeout_seconds` and `node`.
-
-        Raises:
-            VerificationError: The node sent an invalid epoch proof.
-        """
-        await fetch_epochs(known, partial(self._call, **options))
-        if self._epochs is not None:
-            self._epochs.sync()
 
     async def get_status_list_file(
         self, name: str, if_none_match: str = "", wait_ms: int = 0, **options: Unpack[CallOptions]
@@ -1021,7 +983,7 @@ class AsyncClient:
             while True:
                 try:
                     # Fetch each voter's epochs first, so that no single voter decides who the current voters are.
-                    await self.follow_epochs(epochs, node=node)
+                    await self.epoch(node=node)
                     if epochs.latest is not epoch:
                         return None
                     response = await self._call(request, seconds, node)
@@ -1048,7 +1010,7 @@ class AsyncClient:
             await cancel_all(tasks)
         if not done:  # All known voters may have left, but a configured endpoint may report newer ones.
             with suppress(RemoteError, ResponseError, VerificationError):
-                await self.follow_epochs(epochs, timeout_seconds=FINAL_QUERY_SECONDS)
+                await self.epoch(timeout_seconds=FINAL_QUERY_SECONDS)
         if epochs.latest is not epoch:
             return await self.call_confirmed(request, is_wanted, seconds)
         if not done and without_quorum and len(responses) <= epoch.max_faulty:

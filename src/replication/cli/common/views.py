@@ -27,6 +27,7 @@ from replication.api.messages import (
     approver_policies,
 )
 from replication.cli.common.output import Verbatim, pairs, table
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import approvals_required
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text import status
@@ -177,6 +178,14 @@ def describe_update(
         concat(operation, ": ", describe_proposal(proposal, epochs).headline),
         f"{proposal.id} {state}.{f' Executed: {receipt}.' if receipt else ''}",
     ]
+
+
+def epochs_for(client: Client, *proposals: ProposalInfo) -> EpochChain | None:
+    """Return the verified epochs, which show what a governance proposal changes, or None if they are not needed."""
+    if client.config.genesis is None or all(proposal.action != GOVERNANCE for proposal in proposals):
+        return None
+    client.epoch()
+    return client.epoch_chain()
 
 
 def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object, ...]:

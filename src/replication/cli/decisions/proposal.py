@@ -65,7 +65,7 @@ def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str) -> Co
     shown = [
         client.get_proposal(item.id) if item.action == "permit" else item for item in proposals[:MAX_LISTED_PROPOSALS]
     ]
-    epochs = client.epochs_for(*shown)
+    epochs = views.epochs_for(client, *shown)
     first = proposals[0]
     command = f"acp approve {first.id}{flags}" if first.tool else f"acp vote {first.id} approve{flags}"
     node_flag = "" if own_id or first.tool else " --node ID"

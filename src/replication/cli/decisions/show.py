@@ -36,7 +36,7 @@ def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: Ar
 def _describe(client: Client, proposal: ProposalInfo) -> CommandResult:
     membership = client.voters()
     details = views.render_proposal(
-        proposal, membership, client.epochs_for(proposal), views.awaited_approvals(client, proposal)
+        proposal, membership, views.epochs_for(client, proposal), views.awaited_approvals(client, proposal)
     )
     if proposal.grant is not None and proposal.approved:
         is_in_force = any(item.proposal_id == proposal.id for item in grants_in_force(client))

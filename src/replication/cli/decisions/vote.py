@@ -119,7 +119,7 @@ def check_change(client: Client, proposal: ProposalInfo) -> tuple[EpochChain | N
     epochs = None
     warnings = []
     try:
-        if (epochs := client.epochs_for(proposal)) is not None:
+        if (epochs := views.epochs_for(client, proposal)) is not None:
             policies = views.survey_policies(client, client.status())
             warnings = [f"Warning: {text}" for text in change_warnings(proposal, epochs, policies, client.approvers())]
     except RemoteError as error:  # The change may be what repairs the cluster.

@@ -7,7 +7,8 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Annotated
+from functools import partial
+from typing import Annotated, Any
 
 from msgspec.structs import asdict
 
@@ -16,6 +17,7 @@ from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Availability, Finding
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig, ClusterOverview, merge
+from replication.api.client.epochs import fetch_epochs
 from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, reject_options
@@ -169,8 +171,9 @@ def _proven_pin(client: Client, nodes: Callable[[], Iterable[str]]) -> str:
     while node := next((name for name in nodes() if name not in asked), None):  # A response can reveal new voters.
         asked.add(node)
         proven = EpochChain(known.genesis)
+        send: Any = partial(asyncio.to_thread, client.call, node=node, timeout_seconds=SURVEY_SECONDS)
         try:
-            client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
+            asyncio.run(fetch_epochs(proven, send))
         except ReplicationError as error:
             errors.append(error)
         try:

@@ -19,7 +19,7 @@ from replication.api.client import Client
 from replication.api.messages import ProposalStatus
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.common.output import CommandResult, table
-from replication.cli.common.views import describe_update
+from replication.cli.common.views import describe_update, epochs_for
 from replication.cli.decisions.propose import proposal_result, submit_proposal
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import CallerError
@@ -126,7 +126,7 @@ def propose_change(
     window_ms = to_milliseconds(window, "--window")
     proposal = submit_proposal(client, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
     if not proposal.decided:
-        messages = describe_update(f"Created {proposal.id}", proposal, membership, client.epochs_for(proposal))
+        messages = describe_update(f"Created {proposal.id}", proposal, membership, epochs_for(client, proposal))
         return proposal_result(proposal, (*messages, "The change takes effect when the voters approve it."))
     if not proposal.approved:
         raise CallerError(

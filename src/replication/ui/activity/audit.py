@@ -55,7 +55,7 @@ async def _download(
     checkpoints: dict[tuple[int, int], EpochProof] = {}
 
     async def prove(voter: str) -> list[LogExcerpt]:
-        await panel.client.follow_epochs(panel.epochs, node=voter)
+        await panel.client.epoch(node=voter)
         wanted = sorted({number for owner, number in numbers if owner == voter})
         excerpts = list[LogExcerpt]()
         for start in range(0, len(wanted), DEFAULT_PAGE_SIZE):

@@ -86,7 +86,7 @@ async def _read_pages(client: AsyncClient, panel: VoterPanel, start: int) -> dic
     async def read_page(voter: str) -> EntryPage:
         page = await panel.call(voter, ListEntriesRequest(start, PAGE_SIZE, AuditEventType.TALLY))
         # Every voter is asked, so that no voter can conceal a change of the voters.
-        await client.follow_epochs(panel.epochs, node=voter)
+        await client.epoch(node=voter)
         return page
 
     pages = await panel.ask(read_page)

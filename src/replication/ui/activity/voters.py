@@ -84,12 +84,12 @@ class VoterPanel:
 
     async def call(self, voter: str, request: Request[T]) -> T:
         """Send a request to one voter, without retries."""
-        return await self.client.call_once(request, node=voter)
+        return await self.client._call_once(request, node=voter)
 
     async def learn_epoch(self, voter: str, number: int) -> None:
         """Fetch and verify the epochs up to the one that a voter reports as current."""
         if number > self.epochs.latest.number:
-            await self.client.follow_epochs(self.epochs, node=voter)
+            await self.client.epoch(node=voter)
 
     async def ask(self, query: Callable[[str], Awaitable[T]]) -> dict[str, T]:
         """Run a query on every available voter, and return the results by voter.
@@ -105,7 +105,7 @@ class VoterPanel:
             await self._collect(query, missing, results)
             if not results:  # All known voters may have left, but a configured endpoint may report newer ones.
                 with suppress(*_FAILURES):
-                    await self.client.follow_epochs(self.epochs, timeout_seconds=PATIENCE_SECONDS)
+                    await self.client.epoch(timeout_seconds=PATIENCE_SECONDS)
         if not results:
             reasons = " ".join(f"{voter}: {problem}" for voter, problem in sorted(self.problems.items()))
             raise UnavailableError(f"No voter responded. Check acp status. {reasons}")

@@ -33,7 +33,7 @@ from replication._util.files import write_private
 from replication._util.times import host_time_ms
 from replication.api.client.async_client import AsyncClient
 from replication.api.messages import Membership, ProposalInfo
-from replication.consensus.approval import PERMIT
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -384,6 +384,8 @@ class Notifier:
             with suppress(ReplicationError):
                 proposal = await self._client.get_proposal(notification.proposal.id)
                 if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
-                    epochs = await self._client.epochs_for(proposal)
-                    return Notification(notification.event, proposal, epochs=epochs)
+                    if proposal.action != GOVERNANCE or self._client.config.genesis is None:
+                        return Notification(notification.event, proposal)
+                    await self._client.epoch()
+                    return Notification(notification.event, proposal, epochs=self._client.epoch_chain())
         return notification
