@@ -103,7 +103,11 @@ class SidecarUnreachableError(PermitUnavailableError):
 
 
 class Sidecar:
-    """The address of a sidecar, and the token for it.
+    """The HTTP transport from a client to its sidecar.
+
+    Each client creates one transport, which threads and tasks can share. For each operation, the client passes a
+    generator to `run` or `arun`. These methods send every request that the generator yields, and return the generator's
+    result. They raise any failure or cancellation inside the generator, so that it can retry or withdraw the call.
 
     A missing address is looked up at the first request, so that an application can create its client at import time.
     The address then never changes, because a tool could otherwise select another cluster by changing the directory.
@@ -198,7 +202,11 @@ class Sidecar:
 
 
 class _Exchange:
-    """The bytes of one request, and the parser of its response."""
+    """The bytes of one request, and the parser of its response.
+
+    The transport sends `message`, and then passes each chunk that arrives to `receive` until that method returns the
+    response. `is_reusable` then says whether the connection can carry another request.
+    """
 
     def __init__(self, request: Request, headers: str) -> None:
         body = request.body or b""
@@ -234,7 +242,10 @@ class _Exchange:
 
 
 def refuse_workflow() -> None:
-    """Fail a Temporal workflow, which may do no I/O. After any error but its own, Temporal would retry forever."""
+    """Raise an error if the caller is a Temporal workflow, because a workflow must not perform I/O.
+
+    The error is Temporal's own `ApplicationError`. After any other exception, Temporal would retry forever.
+    """
     in_workflow = getattr(sys.modules.get("temporalio.workflow"), "in_workflow", None)
     if in_workflow is not None and in_workflow():
         raise sys.modules["temporalio.exceptions"].ApplicationError(
@@ -277,9 +288,10 @@ def _dev_socket() -> Path:
 
 @contextmanager
 def _using(connection: socket.socket, address: _Address, exchange: _Exchange) -> Iterator[socket.socket]:
-    """Keep a connection after a complete exchange, and end it otherwise.
+    """Lend a connection for one exchange. Afterward, keep it for reuse if possible, and otherwise shut it down.
 
-    It ends even if a fork has copied it. The sidecar would otherwise keep serving the request.
+    Closing the socket is not enough, because a forked process may have a copy of it. The sidecar would then keep
+    serving the request.
     """
     owner = os.getpid()
     with connection:
@@ -294,7 +306,7 @@ def _using(connection: socket.socket, address: _Address, exchange: _Exchange) ->
 
 
 def _reuse(address: _Address | None) -> socket.socket | None:
-    """Return the newest idle connection that is usable for an address, and close the newer ones.
+    """Return the newest usable idle connection to an address, or None. Connections that are skipped are closed.
 
     If the sidecar closes the connection after this check, it sends status 408, after which a repeat is safe.
     """
@@ -395,7 +407,7 @@ def _seconds_until(deadline: float) -> float:
 
 
 async def _to_completion(send: Callable[[], Coroutine[Any, Any, Reply]]) -> Reply:
-    """Await a request through cancellations, and then raise the last one.
+    """Complete a request even if the calling task is canceled, and raise the cancellation only afterward.
 
     A cancel scope of AnyIO cancels every await of its task, so a plain await could never withdraw a call. When
     `asyncio.run` ends, it cancels the request's own task too, and the request is then sent again.

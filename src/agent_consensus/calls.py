@@ -58,7 +58,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     Attributes:
         agent: The name of the calling agent.
         tool: The qualified name of the tool, of any length. Only the enforcer shortens it, with `tool_name`.
-        arguments: The arguments, from `permits.values.encode_arguments`.
+        arguments: The arguments, from `agent_consensus.values.encode_arguments`.
         context: The canonical JSON of an object that describes the agent's run. Voters and approvers judge it, so it
             is part of the call's identity and must not change between retries.
         request: The canonical JSON of an object with what a hook, a gateway or an MCP client reports about the call.

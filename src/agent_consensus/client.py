@@ -102,6 +102,8 @@ class _SignedPermit(Struct):
 
 
 class _SidecarClient:
+    """The base class of `Gate` and `PermitClient`. It holds the sidecar's address, and checks an agent's status."""
+
     def __init__(self, address: str | None = None, token: str | None = None) -> None:
         """Create a client for the sidecar at `address`. `PermitClient` describes the arguments."""
         self._sidecar = Sidecar(address, token)
@@ -436,7 +438,11 @@ class PermitClient(_SidecarClient):
         return structs.replace(call, transcript=transcript)
 
     def _follow(self, call: ToolCall, wait_seconds: float) -> Steps[Permit]:
-        """Follow a call to its end. Withdraw it if the caller is interrupted, or cannot resume it after an outage."""
+        """Request a permit for a call, and wait up to `wait_seconds` for approvers.
+
+        The call is withdrawn if the caller is interrupted. It is also withdrawn after an outage if it has neither a
+        conversation nor an idempotency key, because the caller could never resume it.
+        """
         has_own_key = call.is_resumable
         if not has_own_key:
             call = structs.replace(call, idempotency_key=secrets.token_hex(16))
@@ -456,7 +462,10 @@ class PermitClient(_SidecarClient):
             raise
 
     def _wait(self, call: ToolCall, wait_seconds: float, span: PermitSpan) -> Steps[Permit]:
-        """Repeat a request while the call is pending, even during an outage. A new call fails at once instead."""
+        """Repeat a permit request until the call is decided or `wait_seconds` have passed.
+
+        If the sidecar is down, a call that is already pending keeps waiting, whereas a new call fails at once.
+        """
         deadline = time.monotonic() + wait_seconds
         step = min(wait_seconds, FIRST_WAIT_SECONDS)
         delay = 0.0
@@ -479,7 +488,10 @@ class PermitClient(_SidecarClient):
                     logger.warning("%s", error)  # A warning is visible even if logging is not configured.
 
     def _request(self, call: ToolCall, wait_seconds: float, delay_seconds: float) -> Steps[Permit]:
-        """Send a call with the transcript entries that the sidecar lacks, or with all if it has lost the others."""
+        """Send one permit request, with only the transcript entries that the client has not sent before.
+
+        If the sidecar has lost the earlier entries, the request is sent again with the whole transcript.
+        """
         body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds, step=call.step, can_confirm=call.can_confirm)
         if call.transcript is None:
             return (yield from _permit(body, delay_seconds))

@@ -41,7 +41,12 @@ class _Conversation(NamedTuple):
 
 
 class TranscriptBuilder:
-    """A thread-safe cache of the most recently used conversations, with bounded memory."""
+    """Converts conversations to transcripts, and caches the results so that only new messages need converting.
+
+    Each `PermitClient` and each integration's collector has one builder. Callers pass the whole conversation every
+    time: to `from_request` if it is in a model provider's format, and otherwise to `build`. The builder is thread-safe,
+    and forgets the least recently used conversations to bound its memory.
+    """
 
     def __init__(self) -> None:
         self._conversations = OrderedDict[Hashable, _Conversation]()
@@ -55,7 +60,7 @@ class TranscriptBuilder:
         read: Reader[T],
         base: Transcript = _EMPTY,
     ) -> Transcript:
-        """Return `base` followed by the entries of `items`, as `schema.transcripts.record` adds them.
+        """Return `base` followed by the entries of `items`, as `formats.transcripts.record` adds them.
 
         The builder compares the items with deep copies of those of the previous call with this key, and converts them
         from the first difference on. The key affects only the speed. Dictionaries, lists and tuples compare fastest.

@@ -45,7 +45,7 @@ def untrusted(text: object) -> TranscriptEntry:
 
 
 def demoted(entries: Iterable[TranscriptEntry]) -> list[TranscriptEntry]:
-    """Return entries with each user or system message as untrusted content."""
+    """Return the entries with every user message and system message converted to untrusted text."""
     return [untrusted(entry.text) if entry.kind in TRUSTED_KINDS else entry for entry in entries]
 
 

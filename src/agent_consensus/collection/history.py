@@ -41,7 +41,12 @@ def before_open_calls(transcript: Transcript) -> Transcript:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The state of one conversation. Its methods return a longer history.
+    """An immutable record of what the model has seen in one conversation.
+
+    An integration's collector keeps one history for each conversation. The integration reports the system prompt with
+    `instruct`, the tool declarations with `include`, and the current messages with `observe`. Each of these methods
+    returns the updated history, which the caller must keep in place of the old one. A permit request carries
+    `transcript`.
 
     Attributes:
         log: All entries so far. A sub-agent's log begins with the transcript of its parent.
@@ -88,14 +93,18 @@ class History:
         return replace(self.append(new), included=self.included.union(new))
 
     def insert(self, position: int, add: Callable[[History], History]) -> History:
-        """Put the entries that `add` appends after the first `position` entries, and before all others."""
+        """Return a history with new entries at `position`.
+
+        `add` receives the history of the first `position` entries, and appends the new entries to it.
+        """
         beginning = next(prefix for prefix in self.log.prefixes() if len(prefix) <= position)
         return add(replace(self, log=beginning)).append(self.log.since(position))
 
     def instruct(self, prompt: str) -> History:
         """Add the system prompt of a model request, even if it is empty.
 
-        Code computes the prompt, so the lines that it gains after a tool result may come from that result.
+        An application can build its prompt from tool results. Lines that are added to the prompt after a tool result
+        therefore count as untrusted text.
         """
         lines = [line for line in prompt.splitlines() if line not in (self.instruction_lines or ())]
         if not lines or self.is_full:
@@ -126,7 +135,9 @@ class History:
         return replace(self.append(new), view=view, awaits_results=awaits_results)
 
     def _new_after_rewrite(self, view: Transcript) -> list[TranscriptEntry]:
-        """Return the unknown entries. Only a final user message can be genuine: any other may be a summary.
+        """Return the entries that the log lacks, after the framework has trimmed or summarized the messages.
+
+        Of the new user messages, at most the last one is trusted. Any other could be a summary that a model wrote.
 
         Voters must not pair the result of an attacker's look-up with a harmless call. If different calls share an ID,
         all their entries are therefore repeated in order, and a result whose call is missing belongs to no tool.
@@ -178,7 +189,11 @@ def _starts_midway(view: Transcript) -> bool:
 
 
 class Recent(Generic[V]):
-    """The most recently stored values, up to a total weight. The class is not thread-safe."""
+    """A cache that drops its oldest values when their total weight exceeds `max_weight`.
+
+    The caller gives `put` the weight of each value, such as its size. `get` does not make a value newer. The class is
+    not thread-safe.
+    """
 
     def __init__(self, max_weight: int) -> None:
         self.weight = 0

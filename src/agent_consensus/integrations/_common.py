@@ -67,7 +67,11 @@ class CallOptions(TypedDict, total=False):
 
 
 class PreparedCall(NamedTuple):
-    """A tool call with a private copy of its values, which no other code can modify."""
+    """A tool call with a private copy of its values, which no other code can modify.
+
+    `Enforcement.prepare` creates it. The caller requests a permit for `call`, and runs the tool with the result of
+    `approved_values`.
+    """
 
     call: ToolCall
     values: dict[str, Any]
@@ -80,6 +84,9 @@ class PreparedCall(NamedTuple):
 
 class HeldPermit:
     """A permit that an integration obtained in one step of its framework, for a tool that runs in a later step.
+
+    The integration creates it from the result of `Enforcement.aadmit`. Just before the tool runs, the integration
+    checks the agent's status again and calls `covers`. If the result is False, it must request a new permit.
 
     Args:
         tool: The tool's qualified name.
@@ -123,6 +130,13 @@ def have_same_encoding(first: Mapping[str, Any], second: Mapping[str, Any]) -> b
 
 class Enforcement:
     """The enforcement point of one integration: the gate check, exemptions, restrictions and permits.
+
+    An integration creates it from the application's settings, and calls `require` wherever a hold must stop the agent.
+    Before each tool call, the integration calls `admit`. It must run the tool with the values that `admit` returns,
+    because only those values were approved. Asynchronous code uses `arequire` and `aadmit`.
+
+    The MCP integrations wait for approvers in their own way. They encode the call with `prepare`, and request the
+    permit themselves.
 
     Args:
         permits: The client that requests permits, or a gate to enforce only holds.
@@ -223,7 +237,9 @@ class Enforcement:
                 raise CallerError(f"The exempt pattern {pattern!r:.80} matches no tool; {did_you_mean(pattern, names)}")
 
     def require(self, agent: str | None = None) -> GateResult:
-        """Check that an agent may run, and so may the agents whose tools have started it.
+        """Check that an agent may run, and return its status.
+
+        If the tools of other agents have started this agent, those agents are checked too.
 
         Raises:
             AgentBlockedError: The agent is quarantined or terminated, or a `Gate` cannot verify its status.

@@ -687,7 +687,7 @@ class AsyncClient:
 
         Args:
             voter_id: The ID of the voter.
-            page_size: The number of votes to fetch per call, up to 500.
+            page_size: The number of ballots to fetch per call, up to 500. A ballot can contain several votes.
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:

@@ -33,6 +33,9 @@ _log = logging.getLogger(__name__)
 class KnownEpochs:
     """A client's chain of verified epochs, with its copy on disk. All processes that use a directory share that copy.
 
+    The client's transport extends `chain` with `fetch_epochs`, and then calls `sync` to store the result. It also calls
+    `sync` before it chooses a node. The class is not thread-safe, so each client needs its own `copy`.
+
     Attributes:
         chain: The verified epochs. The client extends this object in place.
         genesis_file: The file beside which the epochs are stored, or None to keep them only in memory.
@@ -63,8 +66,9 @@ class KnownEpochs:
 
         Without a change, this costs one system call.
 
-        Writers need no lock. If a shorter chain replaces a longer one, the longer one's writer notices the change here.
-        A failure is logged once, because the client still works with the epochs in its memory.
+        Writers need no lock. If another process overwrites the file with a shorter chain, the next call of this method
+        stores the longer chain again. A failure is logged once, because the client still works with the epochs in its
+        memory.
         """
         if self.genesis_file is None:
             return self.chain

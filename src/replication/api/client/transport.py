@@ -149,6 +149,8 @@ def require_own_process(process_id: int) -> None:
 class EndpointList:
     """The node addresses that a client tries, in order of preference.
 
+    The transport creates the list, and consults it during every call, because the voters can change at any time.
+
     Configured endpoints come first, and then the voters of the newest verified epoch. An endpoint that was a voter's
     when the settings were loaded is dropped when that voter leaves or moves.
 
@@ -180,7 +182,7 @@ class EndpointList:
     def take_refresh(self, *, after_failure: bool = False) -> bool:
         """Return whether it is time to ask all nodes for the voters, and if so, start the next interval.
 
-        The first interval begins with the client, but a failure does not have to wait for its end.
+        A new client waits for one interval before it first asks, unless a call has failed (`after_failure`).
         """
         since = self._refreshed_at if after_failure else max(self._refreshed_at, self._created_at)
         is_due = self._config.discover_voters and time.monotonic() - since >= VOTER_REFRESH_SECONDS
@@ -305,6 +307,10 @@ class _Route:
 
 class Transport:
     """A connection pool that sends calls to the nodes of one cluster.
+
+    `AsyncClient` and the enforcer each create a transport, use it on one event loop, and await `close` at the end.
+    `unary` and `stream` fail over between nodes. A caller that chooses the nodes itself uses `call_once`, or borrows a
+    gRPC channel with `channel`. The transport connects to each node on first use.
 
     `rounds` is the maximum number of times to try all nodes. None means until the deadline. The transport keeps
     `epochs` up to date. Without them, only TLS authenticates the responses.

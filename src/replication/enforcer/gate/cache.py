@@ -121,7 +121,11 @@ def _read_regular_file(path: Path, limit: int) -> bytes:
 
 
 class StatusListCache:
-    """A directory of status list files that every user can read, regardless of the umask."""
+    """A directory of status list files that every user can read, regardless of the umask.
+
+    `StatusListSync` is the only writer, and calls `write` while it is inside `locked`. Gates in any process call
+    `read`, which needs no lock. `read` checks no signature, so the caller must verify the head file.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -48,7 +48,11 @@ class SourceError(PeerError, reason="STATUS_LIST_SOURCE_FAILED"):
 
 
 class StatusListSource:
-    """A source of unverified status list files."""
+    """A source of unverified status list files.
+
+    `StatusListSync` calls `get` for the head file, and then for the files that the head file refers to, several at a
+    time. It verifies every file, and calls `reset` after a failure and when it stops using the source.
+    """
 
     name: str
     """The name of the source in logs and metrics."""
@@ -64,7 +68,7 @@ class StatusListSource:
 
 
 class DirectorySource(StatusListSource):
-    """A source that reads the status list files that an earlier run left in the cache directory."""
+    """A source that reads a cache directory, which an earlier run or another process has written."""
 
     def __init__(self, directory: StatusListCache) -> None:
         self.name = str(directory.path)
@@ -99,7 +103,7 @@ class NodeSource(StatusListSource):
 
 
 def node_sources(client: AsyncClient, known: EpochChain) -> list[StatusListSource]:
-    """Return a status list source for each node that a client calls, after the client has learned the epochs `known`.
+    """Add the epochs in `known` to a client, and return a status list source for each node that it then calls.
 
     A cached status list can prove newer voters than the client has stored.
     """

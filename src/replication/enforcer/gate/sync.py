@@ -81,6 +81,9 @@ class Progress:
 class StatusListSync:
     """The newest verified status list, kept in memory and optionally in a cache directory.
 
+    A service runs `run` as a task. Other tasks on the same event loop can wait for `changed`, and must check `problem`
+    before they act on `report` or `due`. For a single download, as in `acp doctor`, call `pull` instead of `run`.
+
     Args:
         genesis: The genesis file of the cluster.
         directory: The cache directory that gates read, or None to keep the status list in memory only.

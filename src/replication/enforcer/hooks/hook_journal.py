@@ -42,6 +42,9 @@ class _Record(Struct):
 class Journal:
     """The changes that installed the hook of `client` in the settings file `owner`.
 
+    The installer makes each edit of a file inside `with journal.recording(path)`. To uninstall the hook, a later
+    process creates a journal with the same arguments and calls `undo`.
+
     Raises:
         OperatorError: The record is unreadable.
     """
@@ -72,9 +75,10 @@ class Journal:
                 self._save()
 
     def undo(self) -> list[Path]:
-        """Revert the changes, the last one first, and return their files.
+        """Revert this installation's changes in reverse order, and return the paths of the affected files.
 
-        A `SHARED` change is reverted only if the client has no other installation of the hook.
+        Some changes serve all installations of the hook for one client. They are reverted only together with the
+        client's last installation.
         """
         changes = [change for change in self._record.changes if change.client == self._client]
         if any(change.owner not in (self._owner, SHARED) for change in changes):

@@ -31,7 +31,12 @@ MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
 
 
 class Account:
-    """The resources that one caller is using."""
+    """The resources that one caller is using.
+
+    The server creates an account on demand, and counts the caller's unanswered requests in `open_requests` and
+    `open_bytes`. A request parses a large body through `in_thread`, and awaits `take_slot` before it asks the voters.
+    It must free the slot when the call is decided or becomes pending. Use an account only on the event loop.
+    """
 
     def __init__(self) -> None:
         self.open_requests = 0

@@ -169,7 +169,12 @@ class Backend:
 
 @dataclass(slots=True)
 class Request:
-    """A request whose body has been read, and the operations that an adapter may perform for its caller."""
+    """A request whose body has been read, and the operations that an adapter may perform for its caller.
+
+    The server creates one for each HTTP request, and passes it to the route's handler on the event loop. The handler
+    calls `parse` and then `decide`, as the module's docstring shows. Every operation that names an agent checks that
+    the caller may act as that agent, so the handler needs no such check.
+    """
 
     method: str
     path: str
@@ -341,7 +346,7 @@ class Request:
         return max(0, min(seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
 
     def _keep(self, transcript: Transcript) -> Transcript:
-        """Return the cache's copy of a transcript.
+        """Store a transcript in the sidecar's cache, and return the cached copy.
 
         The copy outlives the request, so that the next call can continue it and a slow voter can still receive it.
         """

@@ -62,7 +62,10 @@ class ListenerSettings:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """An authenticated caller."""
+    """An authenticated caller of the sidecar, as `authenticate` returns it.
+
+    Pass every agent name from a request through `agent`, which rejects the names that this caller may not use.
+    """
 
     family: str
     """The caller may act as this agent and its sub-agents. It is `*` if the caller has yet to name an agent."""
@@ -104,7 +107,10 @@ Headers = Sequence[tuple[bytes, bytes]]
 
 
 def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> str:
-    """Return the account in whose turn unparsed data is parsed, or an empty string. This is no authentication."""
+    """Guess the account of a request from its raw bytes, or return an empty string if they show no account.
+
+    The server uses the guess only to let the accounts take turns at parsing. `authenticate` identifies the caller.
+    """
     if not listener.needs_token:
         return listener.agent or EVERY_TARGET
     token = TOKEN.search(data.decode("latin-1"))

@@ -25,7 +25,11 @@ _log = logging.getLogger(__name__)
 
 
 class Follower:
-    """The writer of a gate directory, or its standby while another process holds the directory's lock.
+    """Keeps the status list in a gate directory up to date.
+
+    `acp sidecar` and `acp run` each create a follower, and await `run` for as long as they need the status list. Only
+    the process that holds the directory's lock writes to the directory. The follower of any other process stands by,
+    and takes over when the lock becomes free.
 
     Args:
         genesis: The genesis file of the cluster.

@@ -33,7 +33,11 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenStore:
-    """The tokens of the sidecars that use one directory."""
+    """The tokens of the sidecars that use one directory.
+
+    `acp sidecar token` calls `create` and `revoke`, and a running sidecar calls `look_up` for each request that has a
+    token. The store keeps nothing in memory, so these processes need no other coordination.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "tokens"
