@@ -1,7 +1,8 @@
 """The input of every policy, the evaluation of Python policies, and the log of a policy's errors.
 
 Policies fail closed: a failure gives `Answer.ERROR`, which allows and approves nothing. Hostile input can make a policy
-slow or crash its process, so a node evaluates policies in a child process with a time limit (`worker`).
+slow or crash its process, so a node evaluates policies in a child process with a time limit (`worker`). Only ordinary
+calls under a policy file are evaluated in the node's own process.
 """
 
 from __future__ import annotations
@@ -119,7 +120,11 @@ class ToolCallInput:
 
 
 class EncodedCall(Struct, frozen=True, array_like=True):
-    """A `ToolCallInput` on its way to a policy. Its values stay JSON, whose size in a queue is known."""
+    """A tool call that waits for a policy, with its values still encoded as JSON.
+
+    The node builds it from a permit request with `of`. The process that evaluates the call gets the `ToolCallInput`
+    from `decode`. The values stay encoded until then, so that the memory of a queued call is known.
+    """
 
     tool: str
     arguments: Raw
@@ -262,7 +267,10 @@ class PolicyResult:
 
 
 def failed_evaluation(problem: str, summary: str) -> Evaluation:
-    """Return the evaluation of a policy that failed as a whole. `summary` continues "the policy"; see `Diagnostic`."""
+    """Return the evaluation of a policy that failed as a whole.
+
+    `summary` completes a sentence that begins with "the policy", such as "returned an unsupported list".
+    """
     diagnostic = Diagnostic(None, problem, summary=summary)
     return Evaluation(Answer.ERROR, truncate_text(f"the policy {summary}"), diagnostics=(diagnostic,))
 
@@ -302,6 +310,9 @@ def evaluation_of(result: PolicyResult, policy_input: PolicyInput) -> Evaluation
 
 class PythonPolicy:
     """A policy that calls the operator's Python function with a `ToolCallInput` or a `ProposalInput`.
+
+    A policy worker creates it with `load_python_policy`, and calls `evaluate` for each input. If the function is async,
+    `evaluate` returns an awaitable, which the caller must await to get the evaluation.
 
     The function may return:
 
@@ -390,6 +401,9 @@ def _import_advice(error: BaseException) -> str:
 
 class PolicyErrorLog:
     """The log of one policy's errors. It has a rate limit for each proposer, and never quotes the evidence.
+
+    The node creates one log for each policy that it loads, and passes the evaluations to `add`, which ignores those
+    without errors. The node's status shows the result of `recent`.
 
     Args:
         origin: The policy's file or function.

@@ -50,6 +50,9 @@ _current: ContextVar[_Waiting] = ContextVar("waiting")
 class WaitingLoop(asyncio.SelectorEventLoop):
     """An event loop that runs evaluations concurrently, and meters each of their steps.
 
+    A worker creates the loop when its policy first returns an awaitable, and passes every such awaitable to `add`. The
+    evaluations advance only while the worker is in `run_until_readable`, which it calls between batches.
+
     Args:
         timeout_seconds: The time after which an evaluation is cancelled. A step that takes as long kills the process.
         marker: The two ends of a pipe that holds an evaluation's ticket while one of its steps runs. After the process

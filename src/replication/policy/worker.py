@@ -47,6 +47,11 @@ EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 class PolicyProcess:
     """A node's configured policy, evaluated in a worker process. Several tasks may use it at once.
 
+    `ActivePolicy` creates one worker for proposals, and derives the workers for permit requests from it with `sibling`.
+    It awaits `start` to load the policy, and `end` to stop the process. In between, a `PolicyQueue` passes batches of
+    inputs to `submit`. That method can return fewer outcomes than inputs, and the caller must then submit the remaining
+    inputs again. A timeout or a crash is reported as a failed evaluation, and the next batch gets a new process.
+
     The policy files and the operator's modules are read once, so a restarted worker runs the same policy. A relative
     path is resolved against `node_dir`. A policy does not load if it takes more than `memory_bytes`, and its caches get
     the remainder. If the node can evaluate calls itself, the worker leaves `inline_bytes` of that memory to the node.

@@ -92,7 +92,10 @@ class LateResponse(Struct, array_like=True, tag=2):
 
 
 class Policy(Protocol):
-    """A loaded policy."""
+    """The interface that a worker needs from every kind of policy.
+
+    The worker loads one policy when it starts, and calls `evaluate` for each input on its only thread.
+    """
 
     @property
     def rules(self) -> Sequence[str]:
@@ -162,7 +165,7 @@ def _send(responses: BinaryIO, message: Loaded | Response | LateResponse) -> Non
 
 
 class _Worker:
-    """Evaluates the batches of a node."""
+    """The main loop of a worker process. `serve` evaluates each batch from the node, and sends the responses."""
 
     def __init__(self, policy: Policy, source: PolicySource, responses: BinaryIO) -> None:
         self._policy = policy

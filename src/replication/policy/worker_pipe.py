@@ -38,7 +38,12 @@ _read_message: Final = Decoder(Loaded | Response | LateResponse).decode
 
 
 class WorkerPipe(asyncio.SubprocessProtocol):
-    """One worker process. Callbacks resolve the futures, so a response costs no task switch of its own.
+    """The node's connection to one worker process.
+
+    `PolicyProcess` creates a pipe, awaits `open` and then `loaded`, and calls `submit` with one batch at a time. A pipe
+    is never restarted. Once `is_usable` is False, the caller must create a new pipe.
+
+    The callbacks of asyncio resolve the futures directly, which saves a task switch for each response.
 
     Attributes:
         loaded: The result of loading the policy, or None if the process exited first.

@@ -16,6 +16,9 @@ from replication.protocol.schema.records import Disclosure
 class GrantIndex:
     """An index of the grants in force. A grant is ignored until this node has the evidence that contains its value.
 
+    `Core` creates the index, and calls `load` at startup and after each write. Before the node signs a verdict, it
+    passes the policy's evaluation through `apply`, which does not read the database.
+
     Args:
         evidence_of: A function that reads the evidence of a proposal by its number. Only `load` calls it.
     """

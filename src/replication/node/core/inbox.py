@@ -57,6 +57,10 @@ def lane_of(sender: str, raw: bytes) -> str:
 class Inbox:
     """A queue of incoming peer messages that gives each sender a fair amount of processing time.
 
+    The driver queues each message with `add`, unless `is_full` says that the sender must wait. It gets the next message
+    from `take`, passes the message to the core, and reports the time spent with `charge` or `charge_authors`. If `take`
+    returns None, `due_ms` says when to try again.
+
     A sender that uses more than `CPU_SHARE` of the time is paused, because a flood would otherwise consume all idle
     capacity.
     """

@@ -107,7 +107,15 @@ class VoteState:
 
 
 class LocalVoter:
-    """The component that casts, stores and retransmits this node's votes."""
+    """The component that casts, stores and retransmits this node's votes.
+
+    `Core` creates the local voter, and calls `restore` first. A vote then takes these steps:
+
+    1. The core reports new proposals with `on_agenda` and `committed`, and takes the resulting `policy_requests`.
+    2. The policy's result arrives through `policy_voted` or `policy_deferred`. A manual vote arrives through `cast`.
+    3. The core calls `ballot` to sign the unsent votes. It must store `writes` before the ballot leaves the node.
+    4. After each block, `committed` returns the ballots that the core must stop resending.
+    """
 
     def __init__(
         self,
@@ -532,7 +540,10 @@ class LocalVoter:
         return _interleave(_interleave(by_client.values()) for by_client in by_proposer.values())
 
     def _can_afford(self, votes: Iterable[Vote]) -> bool:
-        """Return whether a ballot fits this voter's quota even if only one vote counts. One vote always fits (§17.3).
+        """Return whether this voter's audit log quota can pay for a ballot in the worst case (§17.3).
+
+        The voter pays for the votes that do not count. In the worst case, only one vote of the ballot counts. A ballot
+        with a single vote is always affordable.
 
         A faulty coordinator decides which votes count, so it could otherwise spend the quota and mute this voter.
         """

@@ -153,7 +153,11 @@ class _Slot(NamedTuple):
 
 
 class QuarantinePolicy:
-    """The component that counts one voter's attacks, and derives its proposals and votes on quarantines.
+    """Counts the attacks that one voter has seen, and derives the voter's proposals and votes on quarantines.
+
+    `Core` owns this object, and calls `start` first. The node reports each call that its policy denies as an attack
+    with `denied`, and the core reports each block with `committed`. No later than `due_ms`, the core calls `step` and
+    performs the returned actions. It also stores the result of `take_writes`, so that the counts survive a restart.
 
     Args:
         voter: The voter's ID.

@@ -127,7 +127,8 @@ class Fetch:
 class Ready:
     """The disk writes, messages and client replies that the state machine asks the driver to perform.
 
-    The driver must process the fields in the order in which they are declared.
+    `Core.ready` returns this object. The driver must process the fields in the order in which they are declared, and
+    call `Core.written` after the write. Only the core reads `state`.
     """
 
     send_before_write: list[Send] = field(default_factory=list)
@@ -153,6 +154,11 @@ class _Submission:
 
 class Core:
     """The deterministic state machine of one node.
+
+    `node.server.create_core` restores the core from the store. The driver calls `start` once, and then repeats the
+    cycle in the module's docstring whenever an input arrives or the time from `due_ms` is reached. A request such as
+    `propose` or `vote` returns nothing. Its outcome appears later in `Ready.replies`, together with its ticket. The
+    class is not thread-safe.
 
     Input methods raise `PeerError` for an invalid message. Anything that the message proved before the error is kept.
     They raise `InvariantError` if the process must stop.

@@ -1,4 +1,4 @@
-"""The handlers for client calls, with one method for each entry of `api.methods.CALLS`.
+"""The handlers for the client calls about proposals, votes, grants, the audit log and the cluster's status.
 
 Callers are already authorized and requests are already validated when a handler runs. A write returns once it is
 durable on this node, so a client reads its own writes. Request IDs make retries safe: the ledger deduplicates
@@ -97,7 +97,13 @@ This bounds how long other work waits, because reading a full block takes a tent
 
 
 class ClientService:
-    """The gRPC handlers for the client calls of one node."""
+    """The gRPC handlers for the client calls of one node.
+
+    The node creates one service, and `node.server.handlers` finds each handler by the name of its RPC: `cast_vote`
+    handles CastVote. A handler runs on the event loop, and receives the decoded request and the authenticated caller.
+    It writes through `Driver.ask`, and reads the database through `Driver.read`. To reject a request, it raises
+    `RequestRejectedError`, which the interceptor converts to a gRPC status.
+    """
 
     def __init__(
         self,
@@ -335,7 +341,11 @@ class ClientService:
             _accepted(unknown_device(signed.record.approver))
 
     async def _request_stop(self, signed: _Submitted, record: RequestStop) -> messages.StatementInfo:
-        """Propose a stop in an approver's name and from that approver's quota. All voters derive the same request."""
+        """Propose the quarantine that an approver has requested with the console's Stop agent button.
+
+        The proposal counts against the approver's quota. Its request ID is derived from the signed statement, so the ID
+        is the same at every voter that receives the statement.
+        """
         self._require_enrolled(signed)
         if problem := await self._driver.read(lambda store: _stale_stop_reason(store, record, host_time_ms())):
             raise field_error("statement", f"{problem}. Select Stop agent again.", RpcReason.INVALID_STATEMENT)
@@ -810,7 +820,8 @@ class _CachedRequest(Generic[T]):
 class IdempotencyCache(Generic[T]):
     """A cache of results by request ID, which keeps a retried write from running twice.
 
-    Each cache serves one kind of write, and keeps the request IDs of different callers separate.
+    `ClientService` has one cache for votes and one for receipts, and passes each such write to `run_once`. The request
+    IDs of different callers are kept separate.
 
     A retry joins the running request, or gets its cached result. The newest `quotas.MAX_CACHED_WRITES` results are
     kept, and failures are not cached. After a restart only votes are still deduplicated, by `LocalVoter`.

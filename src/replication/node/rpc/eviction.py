@@ -70,7 +70,8 @@ _log = logging.getLogger(__name__)
 class ConnectionEvictor:
     """The task that keeps the incoming connections on one port below `max_connections`.
 
-    The interceptor supplies the caller of each connection.
+    The node creates the evictor once it is listening, and runs `watch` and `check_certificates` as two tasks. The
+    interceptor supplies the caller of each connection.
     """
 
     def __init__(self, port: int, max_connections: int, interceptor: AuthInterceptor, memory: MemorySizes) -> None:

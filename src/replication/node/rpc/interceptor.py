@@ -122,6 +122,8 @@ class _Slots:
     """A counter that limits the number of concurrent calls or streams.
 
     It enforces a `ConcurrencyQuota` both per caller and across all clients.
+
+    The interceptor calls `take` at the start of each call. The slot is freed automatically when the call ends.
     """
 
     def __init__(
@@ -169,6 +171,10 @@ class _Slots:
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):
     """The gRPC interceptor that authenticates, authorizes and rate-limits every call.
+
+    The node installs one interceptor in its gRPC server, and gRPC calls `intercept_service` for each call. Before the
+    handler runs, the interceptor sets `CALLER` to the caller's account. The handler's database reads and CPU time then
+    count against that caller's quotas.
 
     Args:
         voter_keys: The cluster's ID, this node's signing key and the keys of its peers.

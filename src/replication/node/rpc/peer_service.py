@@ -85,7 +85,12 @@ class _Stream:
 
 
 class PeerService:
-    """The gRPC service that other nodes call to send messages and fetch blocks."""
+    """The gRPC service that other nodes call to send messages and fetch blocks.
+
+    The node registers the service with `add_to`, and gRPC then calls `exchange` and `fetch_blocks`. The node must call
+    `end_outdated_streams` in each new epoch, so that the holder of a retired key cannot keep sending as a voter. It
+    awaits `stop` at shutdown.
+    """
 
     def __init__(self, keys: VoterKeys, driver: Driver) -> None:
         self._keys = keys

@@ -62,7 +62,12 @@ _log = logging.getLogger(__name__)
 
 
 class PolicyReloader:
-    """The owner of a node's active policy. Reloads run one at a time, and continue if their caller disconnects."""
+    """The owner of a node's active policy. Reloads run one at a time, and continue if their caller disconnects.
+
+    The node awaits `start` before it serves requests, runs `follow_mounts` as a task, and awaits `stop` at shutdown.
+    Every reload begins with `request`, whether its cause is SIGHUP, the ReloadPolicy RPC or an updated Kubernetes
+    volume.
+    """
 
     def __init__(
         self,

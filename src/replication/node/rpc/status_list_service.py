@@ -46,7 +46,11 @@ REJECTION_COST: Final = 0.1
 
 
 class StatusListService:
-    """The service that returns the files of a node's status list."""
+    """The service that returns the files of a node's status list.
+
+    `ClientService` calls `file` to answer gRPC requests. If `status_list.listen` is set, the node creates a second
+    instance, and runs its `serve` as a task to answer HTTP requests.
+    """
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver

@@ -19,7 +19,10 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """An authenticated gRPC caller."""
+    """A gRPC caller, as `caller_of` identifies it from the connection.
+
+    The interceptor checks the caller's TLS certificate and role before a handler receives the caller.
+    """
 
     identity: Identity
     certificate: bytes
@@ -33,7 +36,11 @@ class Caller:
 
     @property
     def account(self) -> str:
-        """The name under which the caller's quotas are kept. A TLS certificate alone never uses those of a voter."""
+        """The name under which the caller's quotas are kept.
+
+        A caller gets a voter's quotas only if it proves the voter's key. A TLS certificate with the voter's name is not
+        enough.
+        """
         return f"voter {self.identity.name}" if self.voter_key else self.identity.uri
 
     @property

@@ -137,6 +137,8 @@ _log = logging.getLogger(__name__)
 class RpcMetrics:
     """The recorder of metrics and log lines for a node's gRPC calls.
 
+    The node creates one recorder. The interceptor runs each call inside `counted`, and a scrape calls `collect`.
+
     Calls are labeled with `Service.Method`. Rejected calls are included.
 
     Unknown methods are not counted, so that callers cannot create new series.

@@ -1,13 +1,13 @@
 """The asyncio loop that performs all I/O for a node's state machine, `Core`.
 
-Every state change passes through its single task.
+Every change to the replicated state passes through its single task.
 
 Each turn feeds new inputs to the core, starts policy evaluations, and then performs the core's output: the messages
 that need no write, one transaction, the remaining messages, and the replies to clients. Under load, a turn processes
 many inputs with one fsync. When the node is idle, nothing is delayed for batching.
 
 Writes run on the event loop's thread at low load, and in a worker thread at high load so that the loop keeps receiving.
-Nothing else accesses the core or the store during a write, so reads wait for it (`Driver.read`).
+Nothing else may query the store during a write, so reads wait for it (`Driver.read`).
 
 A storage error or a violated invariant stops the driver immediately (`Driver.fatal`). The driver then sends no more
 messages or replies, and the process must exit. Invalid peer messages are only dropped and counted.
@@ -99,6 +99,15 @@ class NodeStoppingError(ReplicationError, reason="SHUTTING_DOWN"):
 
 class Driver:
     """The component that runs a node's state machine and performs its disk and network I/O.
+
+    The node creates one driver on its event loop, awaits `start` before it serves requests, and awaits `stop` at
+    shutdown. All methods must be called on that loop:
+
+    * A handler submits a request with `ask`, and must check whether the returned outcome is `accepted`.
+    * A handler reads the database with `read`, because another thread may be writing at any other time.
+    * The peer service delivers messages with `receive`, and the outgoing connections call the `peer_*` methods.
+
+    Callers may inspect `core` directly, but its state can include a block that is not written to disk yet.
 
     Args:
         core: The state machine.
@@ -580,7 +589,10 @@ class Driver:
         self._input.set()
 
     async def offered_checkpoint(self) -> tuple[str, int]:
-        """Wait for a peer that claims to have archived this node's next block. Return it with the claimed height."""
+        """Wait until a peer claims to have archived the next block that this node needs.
+
+        The result is the peer's name and the unverified height of its checkpoint.
+        """
         while not self._checkpoints:
             self._checkpoint_offered.clear()
             await self._checkpoint_offered.wait()

@@ -69,7 +69,11 @@ _log = logging.getLogger(__name__)
 
 
 class LogKeeper:
-    """The owner of the long operations on a node's database. Each runs in short steps between the driver's writes."""
+    """The owner of the long operations on a node's database. Each runs in short steps between the driver's writes.
+
+    The node creates one keeper, and runs `scrub`, `archive_and_prune`, `propose` and `fetch_state` as separate tasks.
+    An exception in any of them stops the node. Only `fetch_state` returns, and the node must then restart.
+    """
 
     def __init__(self, driver: Driver, store: Store, archives: ArchiveDirectory) -> None:
         self._driver = driver

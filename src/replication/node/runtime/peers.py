@@ -90,7 +90,11 @@ MESSAGE_OVERHEAD_BYTES: Final = 2 * 1024
 
 
 class SendQueue:
-    """The encoded messages that are waiting to be sent to one peer. `dropped` counts those discarded on overflow."""
+    """The encoded messages that are waiting to be sent to one peer. `dropped` counts those discarded on overflow.
+
+    `PeerConnections.send` calls `put`. The task of the peer's stream waits for `filled` and then calls `take`, which
+    must not be called on an empty queue.
+    """
 
     __slots__ = ("_frames", "_limit", "_size", "dropped", "filled")
 
@@ -204,7 +208,11 @@ class PeerCredentials:
 class PeerConnections:
     """A node's outgoing connections to all of its peers.
 
-    `driver` is notified when a stream opens or closes, and must be set before `set_peers` is called.
+    The node creates this object, and first sets `driver`, which is notified when a stream opens or closes. It then
+    calls `set_peers` at startup and in each new epoch, `renew` when its TLS credentials change, and `stop` at shutdown.
+
+    The driver calls `send` and `fetch_blocks` on the same event loop. `send` does not guarantee delivery, and the
+    caller must verify the blocks that it fetches.
     """
 
     driver: PeerListener
@@ -325,7 +333,11 @@ class _PeerStream:
         await self._connection.channel.close()
 
     async def fetch(self, query: peer_pb2.FetchBlocksRequest, *, must_be_signed: bool) -> peer_pb2.BlockPage:
-        """Request a page of blocks. gRPC can reconnect between two calls, so the stream's proof does not cover it."""
+        """Request a page of blocks from the peer.
+
+        With `must_be_signed`, the response needs the voter's signature. The proof at the start of the stream is not
+        enough, because gRPC may have reconnected to another host since then.
+        """
         connection = self._connection
         request = query.SerializeToString()
         challenge = new_challenge()

@@ -35,12 +35,16 @@ class _Use(NamedTuple):
 
 
 class PolicyBudget:
-    """The CPU time of each enforcement point. The caller supplies `now`, a monotonic time in seconds.
+    """Limits the CPU time that one enforcement point uses in the policy processes while others need them too.
 
-    A running evaluation cannot be interrupted, so a neighbor with cheap requests gets a prompt verdict only if the
-    processes are usually free. An enforcement point therefore pays for the CPU time by which its evaluation exceeds a
-    multiple of its cheapest neighbor's. The cost is known only afterward, so further requests wait until the
-    enforcement point's share has paid for it. Without a neighbor, nothing waits.
+    The `PolicyQueue` for permit requests calls `must_wait` before it starts an evaluation, and `charge` when the
+    evaluation has ended. In both methods, `now` is a monotonic time in seconds.
+
+    The *neighbors* of an enforcement point are the other enforcement points with a recent evaluation. A running
+    evaluation cannot be interrupted, so a neighbor gets a prompt verdict only if the processes are usually free. An
+    evaluation is therefore charged for the CPU time by which it exceeds a multiple of the cheapest neighbor's
+    evaluation. Once the charges exceed the enforcement point's share, its further requests wait. An enforcement point
+    without neighbors never waits.
 
     Args:
         share: The fraction of one core that an enforcement point may use.

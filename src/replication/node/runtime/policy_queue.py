@@ -61,6 +61,9 @@ TOTAL_SLOTS: Final = 16
 class _Shares:
     """The policy time that each owner has used, which decides the owner to serve next.
 
+    The queue calls `join` when an owner gets its first queued input, and `leave` when the owner has none left. It
+    chooses an owner with `next`, and reports the time of the evaluation with `charge`.
+
     This is weighted fair queueing with equal weights (Demers, Keshav and Shenker, 1989). A new owner starts at the
     virtual time, which advances with every evaluation. A stream of new names therefore cannot starve an owner that has
     already been served.
@@ -131,6 +134,11 @@ class _Slots:
 
 class PolicyQueue(Generic[Key]):
     """The queue of inputs for the worker processes of one policy.
+
+    A node has one queue for proposals and one for permit requests, and replaces both when it reloads the policy. The
+    caller passes each input to `ask` under a key of its choice. The queue later calls `on_evaluation` on the event
+    loop, unless the input was discarded or is no longer wanted. To retire a queue, await `drain` to finish its inputs,
+    or call `close` to drop them.
 
     Args:
         policies: The policy processes, which evaluate inputs in parallel.

@@ -151,7 +151,12 @@ LOG_LINE_BURST: Final = 50
 
 
 class CpuLimiter:
-    """A rate limiter that restricts each caller to the fraction `CPU_SHARE` of the event loop's CPU time."""
+    """A rate limiter that restricts each caller to the fraction `CPU_SHARE` of the event loop's CPU time.
+
+    The interceptor creates one limiter for the node. It awaits `throttle` before a handler starts, and runs the handler
+    through `charged`. A handler uses `in_thread` for work in another thread. All three methods take the caller from
+    `CALLER`.
+    """
 
     def __init__(self) -> None:
         self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
@@ -216,7 +221,10 @@ class CpuLimiter:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Account:
-    """One caller's current resource usage on this node."""
+    """One caller's current resource usage on this node.
+
+    The interceptor gives all concurrent calls of one caller the same account. A handler finds it in `CALLER`.
+    """
 
     name: str
     unread_bytes: int = 0
@@ -278,6 +286,9 @@ class AsyncInbox(Inbox):
 
 class ReadScheduler:
     """A fair queue for the database reads of clients.
+
+    `Driver.read` queues each read with `add`. The driver calls `serve` on the event loop while no write is in progress,
+    and must call it again if it returns True.
 
     Reads run in short time slices so that they do not delay the ordering protocol.
 

@@ -341,6 +341,10 @@ def epoch_proof(commit: QuorumCertificate[Commit], entries: Sequence[Entry], ind
 class Store:
     """The database of one node. It implements `protocol.ledger.state.History` and is not thread-safe.
 
+    Enrollment makes the file with `create`, and the node calls `open` at each start and `close` at the end. The driver
+    passes each `Write` from the core to `write`, which can run in a worker thread. Other tasks of the node must
+    therefore query the store only inside `Driver.read`, which runs between writes.
+
     `state` is the state after the last written block. Reads raise `StoreDamagedError` or `StoreError`, as described in
     `guarded`.
     """
@@ -691,7 +695,10 @@ class Store:
         self._connection.execute("REPLACE INTO checkpoint VALUES (?, ?, ?)", (height, position, line))
 
     def set_base(self, base: Base) -> None:
-        """Switch to a checkpoint whose state is stored, during `maintenance`. Startup then needs no earlier block."""
+        """Make a checkpoint the start of the audit log, so that startup needs no earlier block.
+
+        Call this method inside `maintenance`, after all lines of the checkpoint's state are stored.
+        """
         self.base = base
         self._write_hard_state({"base": encode(base), "snapshot": encode(self._snapshot())})
 
@@ -741,7 +748,10 @@ class Store:
             )
 
     def merkle_paths(self, height: int, entries: Sequence[Entry]) -> KeptBlock:
-        """Return the Merkle paths of some entries of a block. Of an archived block, they must be kept entries."""
+        """Return the Merkle paths of some audit entries of a block.
+
+        If the block is archived, the entries must be among those that the checkpoint has kept.
+        """
         header = self.block(height)[0].header
         indexes = [self.locate(entry.sequence)[1] for entry in entries]
         if (line := self.state_line(Section.BLOCKS + height)) is not None:
@@ -1057,9 +1067,10 @@ class Store:
         return [read_row(columns) for columns in rows]
 
     def permit_proposals(self, requests: Sequence[str]) -> list[tuple[str, int, str, TallyCause | None]]:
-        """Return the request digest, the number and the decision of the proposal for each permit request with one.
+        """Look up the proposals of the permit requests with the given digests. Requests without one are skipped.
 
-        The last item is the reason why voting ended if the decision is `no_quorum`, and otherwise None.
+        Each result has the request's digest, the proposal's number, its decision and a cause. The cause says why voting
+        ended if the decision is `no_quorum`, and is otherwise None.
         """
         placeholders = ", ".join("?" * len(requests))
         query = (

@@ -62,7 +62,11 @@ def validate_policy(texts: Mapping[str, str]) -> PolicySet:
 
 
 class FilePolicy:
-    """The policy of kind "file".
+    """The policy of kind "file", which evaluates tool calls and proposals by a voter's policy files.
+
+    Each policy worker creates one instance, calls `limit_caches`, and then calls `evaluate` for each input. If the
+    files have neither a custom check nor a judge, the node has an instance too, on which it tries `evaluate_inline`.
+    When that method returns None, the node must send the call to a worker. The class is not thread-safe.
 
     Args:
         policy_set: The files.
@@ -135,7 +139,10 @@ class FilePolicy:
 
 @dataclass(frozen=True, slots=True)
 class _Restrictions:
-    """The statements about a tool that only tighten, and that a changed declaration therefore does not remove."""
+    """The rules and settings for one tool that can only make a verdict stricter.
+
+    Unlike the tool's labels, they still apply after the tool's declaration has changed.
+    """
 
     rules: list[Rule]
     shell: frozenset[str]
@@ -160,7 +167,11 @@ class _CachedLabeling:
 
 
 class _AgentPolicy:
-    """The rules and checks of one file."""
+    """The rules and checks of one file.
+
+    `FilePolicy` creates one for each file, and calls `evaluate` on the one that the agent's fixed name selects. The
+    custom checks and the judge run last, and are skipped if the call is already denied or invalid.
+    """
 
     def __init__(self, file: LoadedFile, origin: OriginCheck, paths: Sequence[str], cpu_seconds: float) -> None:
         self.rules = list(compile_rules(file))

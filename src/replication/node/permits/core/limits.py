@@ -37,6 +37,10 @@ _FULL: Final = "has too many values of per to count another"
 class Limits:
     """The limits of a voter's policy files.
 
+    Before a node signs a verdict, it passes the policy's evaluation through `apply`, and builds the verdict from the
+    result. The node calls `configure` after each reload of the policy. This class only reads the totals. They change
+    when the ledger commits a call.
+
     Args:
         policy_set: The policy files, or None for another kind of policy.
 
@@ -81,7 +85,9 @@ class Limits:
     def apply(
         self, request: PermitRequest, evaluation: Evaluation, totals: Totals, *, is_charged: bool = False
     ) -> Evaluation:
-        """Return the policy's evaluation of a call with its charges, and tightened by the limits that it exceeds.
+        """Add a call's charges to the policy's evaluation, and return the new evaluation.
+
+        If the call exceeds a limit, the answer becomes deny or review, as that limit specifies.
 
         Args:
             request: The call.
@@ -112,7 +118,10 @@ class Limits:
         )
 
     def usage(self, totals: Totals) -> Iterator[LimitUsage]:
-        """Yield the use of each enforced limit, or of its fullest values of `per`, fullest first."""
+        """Yield how much of each enforced limit is used.
+
+        A limit with `per` yields one item for each of its most used values, in descending order of use.
+        """
         by_limit = group_by_key((limit_id, (used, per)) for limit_id, per, used in _live_totals(totals))
         for limit in self.enforced:
             for used, per in nlargest(MAX_LISTED_VALUES, by_limit.get(limit.id, ())) or [(0, "")]:

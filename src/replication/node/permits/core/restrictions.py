@@ -17,10 +17,11 @@ MAX_CACHED_NAMES: Final = 4096
 
 
 class RestrictionLookup:
-    """A cache of the restrictions in a node's state.
+    """Finds the restrictions that apply to a tool call, and caches the restrictions on each agent name.
 
-    A block counts as soon as this voter has signed COMMIT for it, for the same reason as with a quarantine. A release
-    counts only once it is committed.
+    The node calls this object with the agent and the tool of a permit request. A restriction applies as soon as this
+    voter has signed COMMIT for its block, because other nodes may already have committed that block. A release applies
+    only once this node has committed it.
     """
 
     def __init__(self, core: Core) -> None:

@@ -102,7 +102,13 @@ class _Checked(NamedTuple):
 
 
 class OriginCheck:
-    """The origin check, with a cache so that a call pays only for the new entries of its transcript."""
+    """Checks that each control value of a tool call has a trusted origin.
+
+    `FilePolicy` creates one instance for all of its files, and calls `inspect` for each tool call. The check gives no
+    verdict. The caller adds the returned findings to its report, and uses the returned labels for the other checks.
+
+    Conversations are cached, so that `inspect` has to index only the new entries of a transcript.
+    """
 
     def __init__(self) -> None:
         self._cache = ConversationCache()
@@ -188,7 +194,10 @@ def naming_keys(finding: Finding, keys: Collection[str]) -> Finding:
 
 
 def _source_keys(finding: Finding, search: Search | None, conversation: Conversation) -> set[str]:
-    """Return the keys that distrust a message which has the value, or which directed the look-up of the value."""
+    """Return the keys of the policy file, such as `user`, that keep a value from having a trusted origin.
+
+    A key is included if it makes a message untrusted, and that message contains the value or directed its look-up.
+    """
     names = [match.source.name for match in search.matches if match.text == search.value] if search else []
     names += [cause.source for cause in finding.causes]
     return conversation.distrusting_keys & {kind for kind, name in MESSAGE_NAMES.items() if name in names}
@@ -223,7 +232,10 @@ def _needing_origin(place: Place, values: Iterable[Value], is_control: bool, rea
 
 
 def _sources(conversation: Conversation, transcript: Transcript, budget: Budget) -> Sequence[Source]:
-    """Return the entries that give no origin. Entries that the conversation has gained since make no difference."""
+    """Return the entries of a transcript that cannot be a trusted origin, latest first.
+
+    The result is the same even if the cached conversation has since grown beyond `transcript`.
+    """
     if not conversation.distrust:
         return ()
     for prefix in transcript.prefixes():  # Quoting searches results and the arguments of their calls for secrets.
@@ -236,7 +248,10 @@ def _sources(conversation: Conversation, transcript: Transcript, budget: Budget)
 
 
 def _to_search(missing: Iterable[_Checked]) -> list[_Checked]:
-    """Select the values whose source is searched. The arguments take turns, so that decoys in one hide no other."""
+    """Select at most `MAX_SOURCE_SEARCHES` values whose source the check searches for.
+
+    The arguments take turns, so that an attacker cannot use up the searches with many values in one argument.
+    """
     return in_turns(missing, lambda item: item.place.name)[:MAX_SOURCE_SEARCHES]
 
 
@@ -266,6 +281,6 @@ def _finding(
 
 
 def _as_grantable(finding: Finding, value: Value) -> Finding:
-    """Mark the finding on a value that a grant can name, which rules out any value that is masked or shortened."""
+    """Mark a finding as grantable if a grant can name its value. No grant can name a masked or shortened value."""
     marked = replace(finding, grantable="string" if value.is_string else "literal")
     return marked if value.kind is not Kind.OPAQUE and grantable_value(marked) else finding
