@@ -367,7 +367,11 @@ def require_valid_equivocation(proof: Equivocation, epoch: Epoch, cluster: str, 
 
 
 class Admission:
-    """An LRU cache of admitted commands, which avoids parsing and verifying the same command twice."""
+    """An LRU cache of admitted commands, which avoids parsing and verifying the same command twice.
+
+    `VotingApplication` owns the cache. It calls `admit` for every command, whether the command arrives alone or in a
+    block, and calls `forget` once the command is committed.
+    """
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster

@@ -20,7 +20,12 @@ from replication.protocol.schema.records import ChargeRequest, Relay, Signed, Si
 
 
 class VotingApplication:
-    """The voting state machine as an `ordering.application.Application`. `state` is the last committed state."""
+    """The voting state machine as an `ordering.application.Application`. `state` is the last committed state.
+
+    The node creates the application from the store's state, and the replica calls it as the interface describes.
+    `commit` replaces `state` with another object, so callers must read the attribute again after each block. `Core`
+    calls `refusals` and `final_outcomes` to answer a client whose command needs no block.
+    """
 
     def __init__(self, state: State) -> None:
         self.state = state

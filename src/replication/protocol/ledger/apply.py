@@ -169,7 +169,11 @@ def _charge(state: State, entry: Entry) -> None:
 
 
 def _charge_proposal(state: State, proposal: Proposal, batch: Batch, size: int) -> None:
-    """Charge for a proposal. The block stores the whole batch, so the first proposal also pays for the refused ones."""
+    """Charge a proposal to its payer's audit log quota.
+
+    A block stores the whole batch, including any refused proposals. The first accepted proposal of the batch pays for
+    those too.
+    """
     block = state.block
     payer = quotas.payer(proposal)
     if batch.root != block.last_batch_root:

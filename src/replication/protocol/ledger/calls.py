@@ -2,7 +2,8 @@
 
 A pending call carries a commit quorum of signed verdicts, and its evidence must reproduce the request that those
 verdicts name. Its proposer therefore chooses nothing that matters: not the call, the account, the voting window or the
-withdrawal hash. The checks in this module depend only on the epoch. `validate` has those that depend on the state.
+withdrawal hash. `admission` calls the checks that depend only on the epoch, and `validate` calls those that depend on
+the state.
 """
 
 from __future__ import annotations
@@ -199,7 +200,10 @@ def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, st
 
 
 def account_slots(state: State, enforcer: str, account: str) -> int:
-    """Return how many pending calls an account may have, so that it leaves slots for its enforcement point's others."""
+    """Return how many pending calls an account may have.
+
+    An account gets at most three quarters of the slots that the other accounts of its enforcement point have left.
+    """
     rules = state.epoch.rules
     others = state.pending_calls[enforcer,] - state.pending_calls[enforcer, account]
     return min(rules.max_pending_calls_per_account, max(0, rules.max_pending_calls_per_enforcer - others) * 3 // 4)

@@ -75,6 +75,10 @@ from replication.protocol.schema.records import (
 class Execution:
     """The result of executing one block. `state.block.effects` summarizes the changes.
 
+    `execute` creates this object, and fills it by calling `run`, `decide` and `add`. All other code only reads it. The
+    replica compares the result with the block's header, and passes it to `VotingApplication.commit` once the block is
+    committed. `base` is never modified, so the result of a block that is not committed can simply be dropped.
+
     Attributes:
         state: The state after the block.
         base: The state before the block.

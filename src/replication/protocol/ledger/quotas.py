@@ -113,7 +113,10 @@ def payer(proposal: Proposal) -> Payer:
 
 
 def slot_payer(proposal: Proposal) -> Payer:
-    """Return the keys that count a proposal's slot. Slots can be few, so each group of a reserve has its own."""
+    """Return the keys under which a proposal counts toward the limit on open proposals.
+
+    That limit can be small, so the groups of a reserve do not share it. Each group has its own slots.
+    """
     return payer(proposal)[1:] if proposal.reserve else payer(proposal)
 
 
@@ -136,7 +139,10 @@ def lock_key(proposal: Proposal) -> tuple[str, str, str]:
 
 
 def from_reserve(proposal: Proposal, reason: str) -> Proposal | None:
-    """Return the proposal that a voter submits after its share refused one for `reason`, or None if it has none."""
+    """Return a copy of a refused proposal that the voter's reserve pays for, or None if the reserve may not be used.
+
+    `reason` is the reason for which the ledger refused the proposal.
+    """
     if proposal.requested_by == LOCAL_OPERATOR:
         is_quota = reason in (Reason.AUDIT_LOG_QUOTA_EXCEEDED, Reason.TOO_MANY_PROPOSALS, Reason.TOO_MANY_RESTRICTIONS)
         has_reserve = is_quota and proposal.action in (GOVERNANCE, *STATUS_ACTIONS)
@@ -151,7 +157,7 @@ def call_payer(voter: str, call: ChargeRequest | ChargedCall) -> Payer:
 
 
 def ballot_payer(voter: str) -> Payer:
-    """Return who pays for what no proposal has prepaid in a voter's ballots: changed and uncounted votes."""
+    """Return the payer of a voter's changed and uncounted votes, which no proposal has paid for in advance."""
     return path(voter, Part.SHARE, "(ballots)")
 
 

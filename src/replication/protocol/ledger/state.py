@@ -80,7 +80,10 @@ class RecordedVote(Struct, frozen=True):
 
 @dataclass(slots=True)
 class OpenProposal:
-    """A committed proposal that is not decided yet."""
+    """A committed proposal that is not decided yet.
+
+    Successive states share this object. Code that modifies a proposal must get it from `State.writable`.
+    """
 
     proposal: Proposal
     id: str
@@ -248,7 +251,10 @@ class FinishedProposal(Struct, frozen=True):
 
 
 class History(Protocol):
-    """A source of finished proposals, which the state does not keep in memory. Each lookup takes at most O(log n)."""
+    """A source of finished proposals, which the state does not keep in memory. Each lookup takes at most O(log n).
+
+    The node's store implements this interface, and `State` calls it while commands are checked and executed.
+    """
 
     def finished(self, digest: str) -> FinishedProposal | None:
         """Return the decided or expired proposal with the given digest, or None."""
@@ -369,6 +375,9 @@ class FieldKind(Enum):
 @dataclass(slots=True)
 class State:
     """The replicated state of the cluster after the block at `height`.
+
+    The store restores the state at startup, and `VotingApplication.state` is the last committed state. Callers must not
+    modify that state. To check a command without executing it, they use `at`.
 
     A block runs on a `draft`, which shares everything that the block does not change. Committing the block keeps the
     draft, so changes are never merged or rolled back.

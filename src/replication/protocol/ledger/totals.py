@@ -23,7 +23,11 @@ MAX_BUCKETS: Final = 32_768
 
 
 class Totals(NamedTuple):
-    """The totals at one time. Amounts are in the units of `Charge.units`. Methods that write change both tables.
+    """A view of the totals of all limits at one time. Amounts are in the units of `Charge.units`.
+
+    Create the view with `of`. The ledger calls `fits` before it accepts a call, and `add` when it applies the call's
+    audit entry. `add` itself checks no maximum. The view shares its two tables with the state, so call `add` and
+    `lower_times` only on the view of a draft.
 
     Attributes:
         buckets: The buckets of each total, by `Charge.key`.
@@ -44,7 +48,7 @@ class Totals(NamedTuple):
         return [(end_ms, int(amount)) for end_ms, amount in self.buckets.get(key, ()) if end_ms > self.time_ms]
 
     def used(self, key: str) -> int:
-        """Return a total."""
+        """Return the sum of the amounts that still count toward the total with the given `Charge.key`."""
         return sum(amount for _, amount in self.live(key))
 
     def exceeds(self, charge: Charge) -> bool:
@@ -88,7 +92,11 @@ class Totals(NamedTuple):
             self._store(key, [(min(end_ms, latest_ms), amount) for end_ms, amount in self.live(key)])
 
     def _is_half_full(self, limit: str) -> bool:
-        """Return whether known values of `per` must extend their newest bucket, to leave the rest to new values."""
+        """Return whether a limit has used half of the buckets that it may have.
+
+        An existing total then extends its newest bucket instead of adding one, which leaves the remaining buckets to
+        new values of `per`.
+        """
         taken, room = self._share(limit)
         return taken >= room
 
@@ -98,7 +106,10 @@ class Totals(NamedTuple):
         return live[limit], quotas.allowance(("", limit), MAX_BUCKETS, live.__getitem__)
 
     def _live_counts(self) -> Counter[str]:
-        """Count by limit, and under "" in all. Expired buckets are left out, or a full limit would stay full."""
+        """Return the number of live buckets of each limit. The key "" has the number for all limits together.
+
+        Expired buckets are not counted, because a full limit would otherwise stay full.
+        """
         live = Counter[str]()
         for key, count in self.counts.items():
             limit, end_ms = key.split(" ")
@@ -136,9 +147,11 @@ def charges_of(verdicts: Mapping[str, CarriedVerdict]) -> tuple[Charge, ...]:
 
 
 def exceedable(call: PendingCall) -> set[Charge]:
-    """Return the charges whose maximum approvers may exceed, because at least half of the verdicts warn them.
+    """Return the charges of a pending call that may exceed their limit's maximum if the call is approved.
 
-    Half of a commit quorum is at least f + 1. Unlike f, it does not change while the call is in review.
+    The limit must send excess calls to review, and at least half of the verdicts must have warned the approvers of the
+    excess. Half of a commit quorum is at least f + 1 voters. The rule does not use f itself, because f can change while
+    the call is in review.
     """
     warnings = Counter(
         charge

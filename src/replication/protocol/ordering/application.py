@@ -36,7 +36,11 @@ class CommandError(CallerError, reason="COMMAND_INVALID"):
 
 @dataclass(eq=False)
 class Command:
-    """A parsed command together with its original bytes."""
+    """A parsed command together with its original bytes.
+
+    Get a command from `Application.admit`, which verifies its signature, and add its evidence with
+    `Application.attach`.
+    """
 
     raw: bytes
     body: Body
@@ -180,7 +184,12 @@ E_ = TypeVar("E_", bound=ExecutedBlock)
 
 
 class Application(Protocol, Generic[E_]):
-    """A deterministic state machine that executes commands. Only `commit` changes its state."""
+    """A deterministic state machine that executes commands. Only `commit` changes its state.
+
+    The replica passes every command through `admit`. The coordinator chooses the commands of a block with `select`.
+    Each replica calls `execute` before it votes for the block, and passes the result to `commit` once the block has a
+    commit certificate. Several blocks can be executed at one height, but only one of them is committed.
+    """
 
     @property
     def epoch(self) -> Epoch:

@@ -35,7 +35,8 @@ PROPOSAL_MS: Final = 3
 class BatchTimer:
     """A timer that waits until `expected` items have arrived or a grace period has passed.
 
-    The wait starts at `now_ms`. By default, the timer expects no items.
+    `Core` and `BlockBuilder` create a new timer for each wait, which starts at `now_ms`. They poll `is_waiting`, and
+    send what they have collected once it returns False. By default, the timer expects no items.
     """
 
     def __init__(self, expected: int = 0, now_ms: int = 0, grace_ms: int = 0) -> None:

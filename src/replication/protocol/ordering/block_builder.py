@@ -63,7 +63,13 @@ class SendFunction(Protocol):
 
 
 class BlockBuilder(Generic[E_]):
-    """The component that manages a replica's mempool, forwards pending commands and builds blocks."""
+    """The component that manages a replica's mempool, forwards pending commands and builds blocks.
+
+    The replica creates one builder. It passes local commands to `submit` and the commands of peers to `receive_offer`,
+    and calls `sweep` periodically. A coordinator calls `collect` until that method returns commands, and then passes
+    them to `build`. The replica reports its progress with `block_committed`, `begin_round`, `enter_view` and
+    `begin_epoch`.
+    """
 
     def __init__(self, cluster: str, application: Application[E_], replica: ReplicaStatus, send: SendFunction) -> None:
         self.mempool = Mempool()

@@ -46,6 +46,9 @@ class _Source:
 class BlockSync:
     """A scheduler for block requests. The caller sends one request at a time and reports its result.
 
+    `Core` reports the heights that peers claim with `record_height`. For each request, it calls `choose` and
+    `timeout_ms`, and afterward `record_response`, even if the request has failed.
+
     In all methods, `now_ms` comes from any monotonic clock, `peers` are the peers that are currently reachable, and
     `height` is the height of the last local block.
     """

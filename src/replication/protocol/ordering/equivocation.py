@@ -73,6 +73,9 @@ class EquivocationDetector:
     """A detector of conflicting consensus messages that were signed by the same voter.
 
     It stores a bounded number of verified statements: the first from each voter at each view and height.
+
+    The replica creates one detector for each epoch. It passes the statements that it has verified to `record`, and
+    submits any returned proof as a command. `newest` supplies the reply to a peer that has restarted (§9).
     """
 
     def __init__(self) -> None:
@@ -137,6 +140,9 @@ class DoubleVoteDetector:
 
     Execution detects a double vote only if both votes are ordered while their proposal is open, which the voter can
     avoid.
+
+    The replica therefore passes verified ballots to `record` whether or not they are committed, and submits any
+    returned proof as a command.
     """
 
     def __init__(self) -> None:

@@ -17,7 +17,9 @@ from replication.protocol.schema.records import Commit, HeadAttestation, Header,
 class Freshness:
     """A component that signs and collects attestations that the last committed block is still the newest.
 
-    Each instance serves one epoch.
+    The replica creates one instance for each epoch. It calls `sign` at `due_ms`, and sends the attestation with its
+    heartbeats. It passes the attestations of its peers to `collect`. Once a quorum has signed, `certificate` returns
+    the proof that the status list is current.
     """
 
     def __init__(self, voter: str, key: Signer, cluster: str, epoch: Epoch) -> None:

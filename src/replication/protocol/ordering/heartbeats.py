@@ -11,7 +11,10 @@ _FOLLOWER_FANOUT: Final = 3
 
 
 class HeartbeatSchedule:
-    """The timer for a replica's heartbeats, and the rotation of the peers that receive them."""
+    """The timer for a replica's heartbeats, and the rotation of the peers that receive them.
+
+    When the time from `due_ms` is reached, the replica calls `take_recipients` and sends a heartbeat to each of them.
+    """
 
     def __init__(self, voter: str, interval_ms: int) -> None:
         self._voter = voter

@@ -99,6 +99,10 @@ class _AuthorQueue:
 class Mempool:
     """The uncommitted commands of a replica, indexed by digest, in order of arrival.
 
+    `BlockBuilder` creates the mempool, and passes verified commands to `add`. It gets the candidates for a block from
+    `commands`, and calls `defer` for those that cannot take effect yet. After a commit, it calls `discard` for the
+    block's commands, and `wake` for the proposals that the block has changed.
+
     Local commands, and commands that a peer has reported as overdue, have a *censorship timer*. The replica suspects
     the coordinator when such a timer exceeds the busy timeout.
     """

@@ -62,7 +62,8 @@ class ViewProgress(NamedTuple):
 class BlockTimes:
     """Recent commit latencies by coordinator, which are used to adapt the timeouts (§7).
 
-    The statistics cover the last 2f + 1 distinct coordinators.
+    The replica creates one instance, and passes it to the `Pacemaker` of each epoch, which updates and reads it. The
+    statistics cover the last 2f + 1 distinct coordinators.
 
     The median lies between the latencies of two correct coordinators, so a deliberately slow coordinator cannot raise
     it. A coordinator that committed nothing counts with the timeout that it was given, and an unknown coordinator
@@ -115,6 +116,13 @@ class BlockTimes:
 
 class Pacemaker:
     """The timers of the current view, and the SUSPECT and TIMEOUT statements collected in one epoch.
+
+    The replica creates one pacemaker for each epoch, and reports its progress with methods such as `enter_view` and
+    `record_commit`. The pacemaker sends nothing itself. The replica changes views in three steps:
+
+    1. It sends SUSPECT when one of the `suspicion_deadlines` has passed.
+    2. It passes complaints to `add_suspect` and `add_timeout`, and sends TIMEOUT once `must_time_out` is true.
+    3. It enters the next view once `quorum_of_timeouts` returns the messages for a timeout certificate.
 
     The caller verifies all signatures. `times` is shared between epochs.
     """

@@ -29,6 +29,10 @@ OUTDATED_DISK: Final = (
 class Recovery:
     """The checks that decide whether a restarted replica may sign again.
 
+    The replica creates one instance, and consults `signing_disabled_reason` before it signs. When a peer replies with
+    the replica's last statements, the replica calls `check_rollback` for each statement, and then `record_response`. If
+    `check_rollback` or `check_incarnation` returns True, the replica submits the result of `sign_rejoin`.
+
     `spare_incarnation` is a random identifier that the replica adopts for its disk if it has to rejoin.
     """
 

@@ -172,6 +172,13 @@ class _View:
 class Replica(Generic[E_]):
     """One replica of the replicated log.
 
+    `Core` creates the replica, calls `start`, and then repeats these steps together with its driver:
+
+    1. Pass inputs to `submit`, `receive` and `receive_committed`, and call `tick` no later than `next_tick_ms`.
+    2. Call `take_output`. After an input that has committed a block, do so before the next input.
+    3. Write the output's blocks and any changed `hard_state` in one transaction, and call `mark_durable`.
+    4. Send the output's messages. Only those with `before_sync` may be sent before the write.
+
     The class of an exception identifies the party at fault. After a `PeerError` or `CommandError` the replica can
     continue, and has changed no state except on the basis of verified data. After an `InvariantError` the process has
     to stop.

@@ -92,8 +92,9 @@ def position_of(record: Statement) -> tuple[int, int]:
 class SafetyRules:
     """A signer that signs at most one PROPOSE, one PREPARE and one COMMIT for each view and height.
 
-    The caller must make `state` durable before it sends a returned statement. While signing is disabled, the replica
-    still follows the log.
+    The replica creates the signer from its stored state. It asks `may_sign` before it calls `sign`, because `sign`
+    treats an unsafe request as a fatal error. The caller must make `state` durable before it sends a returned
+    statement. While signing is disabled, the replica still follows the log.
     """
 
     def __init__(self, voter: str, key: Signer, state: SafetyState) -> None:

@@ -143,7 +143,9 @@ def withdrawal_hash(key: str) -> str:
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     """An enforcement point's request to allow one tool call by an agent.
 
-    `arguments`, `context` and `request` have masks in place of their secrets (see `mask_request`).
+    The enforcer creates the request, and sends the result of `mask_request`, in which `arguments`, `context` and
+    `request` have masks in place of their secrets. A node decodes the request with `read_envelope`, and must call
+    `check_contents` and then `unmask_request` before its policy evaluates the call.
 
     Attributes:
         arguments: The tool's arguments, as the canonical JSON of an object.
@@ -154,7 +156,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
-        transcript: The head of the conversation that led to the call (`schema.transcripts`), or an empty string.
+        transcript: The head of the conversation that led to the call (`formats.transcripts`), or an empty string.
         request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
         claim: The claim of a replica to a call that can be resumed, or None.
@@ -338,6 +340,9 @@ def read_object(raw: bytes) -> dict[str, Any]:
 class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     """One voter's verdict on one permit request.
 
+    A node creates the verdict with `to`, and signs it as part of `SignedVerdicts`. A receiver must check both the
+    signature and `is_about` before it counts the verdict.
+
     `number` identifies the verdict in the voter's verdict log.
 
     The verdict repeats the request fields by which auditors search.
@@ -397,7 +402,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
     @property
     def effect(self) -> VerdictValue:
-        """The `shown` value of the verdict. An `unauthorized_agent` error is a denial, which no retry cures."""
+        """The `shown` value, except that an `unauthorized_agent` error counts as `deny`, since no retry can help."""
         if self.value == "limited":  # Faster than `shown`, which matters for each logged verdict.
             return VerdictValue.ALLOW
         return VerdictValue.DENY if self.is_unauthorized else self.value
@@ -501,7 +506,7 @@ def verdict_from_counts(
 
 
 def is_confirmable(verdicts: Iterable[tuple[VerdictValue, VerdictCode]], quorum: int, max_faulty: int) -> bool:
-    """Return whether a call lacks only its user's confirmation, from each voter's shown value and code.
+    """Return whether the user's confirmation is all that a call needs. `verdicts` has each shown value and its code.
 
     A correct voter must be among those that ask for it, so that faulty voters cannot turn confirmation on.
     """
@@ -672,6 +677,9 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
 
 class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
     """A batch of one voter's verdicts under a single signature, with the excerpts that its `review` verdicts sign.
+
+    A node signs the batch with `by`. The enforcer checks it with `verifies`, and calls `proof` for each verdict that it
+    puts into a permit.
 
     Attributes:
         checks: The names of the checks in the excerpt of each `deny` verdict, by the excerpt's digest. The signature

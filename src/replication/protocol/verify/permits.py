@@ -58,7 +58,8 @@ class LogStatus(StrEnum):
 def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int, int]:
     """Check that the current voters allow a tool call, and return the start and end of the permit's validity.
 
-    Both times are in milliseconds since the Unix epoch. The caller must use the permit only once.
+    Both times are in milliseconds since the Unix epoch. This function reads no clock, so the caller must check that the
+    permit is valid now. The caller must also use the permit only once.
 
     Raises:
         VerificationError: The permit does not allow the call.
