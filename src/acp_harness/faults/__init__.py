@@ -6,11 +6,10 @@ checks then examine the client history, each node's exported audit log and every
 which a fault had no observable effect is NOT RUN instead of PASSED. Production nodes contain none of this code.
 
 * `scenario`, `settings`: the scenario file format and the fault schedule.
-* `fault`, `process_faults`, `network_faults`, `storage_faults`, `node_faults`, `cluster_faults`, `membership_faults`:
-  the fault kinds.
+* `kinds`: the kinds of faults.
 * `runner`, `cluster_run`, `injector`, `workload`, `recovery`: the execution of a scenario.
 * `call_inputs`, `agents`, `operators`, `calls`: the tool calls, who makes and decides them, and their history.
-* `cluster`, `nodes`, `proxy`, `namespaces`, `volumes`: the cluster under test, its processes, network and disks.
-* `instrumented_node`, `control`, `hooks`, `byzantine`: fault injection inside a node process.
+* `testbed`: the cluster under test, its processes, network and disks.
+* `instrumented_node`, `hooks`: fault injection inside a node process.
 * `checks`, `outcome`, `report`: the checks, the result files and the HTML report.
 """

@@ -1,9 +1,12 @@
-"""Internal helpers that contain no cluster logic. This package is not part of the public API.
+"""Internal helpers. A module belongs here if several packages need it, and it contains no rule of the cluster.
 
-* `codec`: canonical JSON for typed values. `toml`: configuration files.
-* `files`: atomic writes, permission checks and passphrase encryption. `descriptors`: open files and their locks.
-* `listener` and `http`: listening sockets with connection limits, and an ASGI server on top of them.
-* `ratelimit`: a rate limiter and a fair queue. `tasks`: background tasks. `grouping`: grouping by key.
-* `logs` and `escape`: log formatting, and the escaping of untrusted text.
-* `addresses`, `names` and `limits`: the syntax of addresses and identifiers, and shared size limits.
+* `codec`, `toml`: canonical JSON for typed values, and configuration files.
+* `files`: atomic writes, permission checks and passphrase encryption.
+* `listener`, `http`, `http_client`: listening sockets, the HTTP server, and requests to untrusted servers.
+* `limits`: the bounds on which several packages must agree.
+* `ratelimit`, `turns`: a rate limiter, a fair queue and round-robin ordering.
+* `tasks`: the starting and canceling of background tasks.
+* `logs`, `metrics`: log formatting, and the declaration of metrics.
+* `addresses`, `names`, `times`: the syntax of addresses, identifiers and times.
+* `host`: features of the operating system.
 """

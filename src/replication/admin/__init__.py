@@ -1,7 +1,15 @@
-"""Tools that set up and maintain the hosts of a cluster. A running node never imports this package.
+"""The tools and services with which operators create, maintain and repair a cluster.
 
-* `enrollment`: the certificate authority (CA), hosts that generate their own keys, and new clusters.
-* `local`: the processes and files of a cluster on this machine.
-* `hosts`: backups, health checks and systemd services.
+Code belongs here if it acts on a host's files, certificates or processes for an operator. The commands that call this
+code are in `replication.cli`. A running node never imports this package.
+
+May import: `node`, `enforcer`, `policy`, `api`, `protocol`, `consensus`.
+
+Each row imports only from the rows below it:
+
+* `issuer`, `executor`: the service that admits hosts, and the service that executes approved decisions.
 * `doctor`: the checks of `acp doctor`.
+* `hosts`: backups, recovery, health checks and systemd services.
+* `local`: the processes and files of a cluster on this machine.
+* `enrollment`: the certificate authority (CA), and the directories of new clusters and hosts.
 """

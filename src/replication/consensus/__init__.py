@@ -31,15 +31,21 @@ Rounding errors therefore never change the result of a vote.
 **Audit log.** Every event is an entry in a hash chain: the SHA-256 of the canonical JSON (RFC 8785) of its fields and
 the previous hash.
 
-The package uses no signatures, keys, networks or files. Its only clock is the default clock of `ConsensusProtocol`. Its
-modules are internal:
+The package uses no signatures, keys, networks or files. Its only clock is the default clock of `ConsensusProtocol`.
+
+The modules of this package are internal:
 
 * `protocol` and `session`: the voting session and its summaries.
 * `rules` and `approval`: the counting of one proposal, which cluster nodes use too.
 * `model` and `config`: the data types and the settings.
-* `chain` and `canonical`: the audit log and its encoding.
+* `chain`: the audit log.
+* `evidence`: the validation of a proposal's evidence.
 * `analysis`: agreement rates and voting blocs.
-* `holds` and `families`: the actions that change an agent's status, and the hierarchy of agent names.
+* `holds`: the actions that change an agent's status.
+
+Code belongs here if it counts votes, and needs no cluster.
+
+May import: none of the other eight packages.
 """
 
 from __future__ import annotations

@@ -27,9 +27,15 @@ The modules of this package are internal:
   program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
 * `remote`: the policies that ask a server over HTTP. `urls` validates the addresses of such servers.
 * `file`: the policy file. `checks` has its checks of tool calls.
+* `grants`, `connections`: apply grants to a result, and judge the connections of a sandbox.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `settings`: the `[policy]` table of `config.toml`.
+
+Code belongs here if voters may disagree about its result. A rule that every node must apply alike belongs in
+`replication.protocol`.
+
+May import: `api`, `protocol`, `consensus`.
 """
 
 from __future__ import annotations

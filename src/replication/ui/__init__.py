@@ -1,8 +1,13 @@
-"""The presentation layer: everything that operators and approvers read.
+"""What operators and approvers see of a cluster.
 
-* `text`: descriptions of proposals, holds and audit entries, shared by all interfaces.
-* `notify`: notifications by chat, email or pager.
-* `console`: the web console.
-* `doctor`: the examination of a cluster, shared by `acp doctor` and the console.
-* `html`: HTML escaping and components, shared by the console and the pages of `acp eval` and the harness.
+Code belongs here if it collects or presents information for people. No voter and no enforcement point depends on it.
+
+May import: `admin`, `node`, `enforcer`, `policy`, `api`, `protocol`, `consensus`.
+
+Each row imports only from the rows below it:
+
+* `console`, `notify`, `evaluation`: the web console, notifications, and the replay of recorded runs for `acp eval`.
+* `doctor`, `html`, `ocsf`: the examination of a cluster, HTML components, and the format of the decision log.
+* `text`: the descriptions of calls, proposals and audit entries, which all interfaces share.
+* `activity`: the lists of agents and calls, merged from the reports of all voters.
 """

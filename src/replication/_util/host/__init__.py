@@ -1,1 +1,1 @@
-"""Features of the operating system."""
+"""Features of the operating system: file descriptors, memory use, privileges and systemd's notifications."""

@@ -10,7 +10,7 @@ from replication.errors import OperatorError
 
 
 def become(user: str) -> None:
-    """Make this process, which runs as root, a system user for the rest of its life.
+    """Change the user of this process from root to the system user `user`, permanently.
 
     Linux does not let that user trace a process that has changed its user ID. The process may therefore keep root's
     terminal, as long as it does not execute another program.

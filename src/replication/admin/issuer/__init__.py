@@ -2,7 +2,7 @@
 
 The issuer holds the key of an intermediate CA, and never the root key. It grants TLS certificates, never membership.
 
-* `tokens` and `messages` define what a host and the issuer exchange, and `errors` defines the refusals.
+* `tokens` and `messages` define what a host and the issuer exchange.
 * `directory` is the issuer's state on disk, and `registry` is its record of names, keys and tokens.
 * `administration` implements `acp admin issuer`.
 * `admission` decides on joins and renewals, `founding` builds the genesis file, and `membership` proposes new voters.

@@ -301,7 +301,9 @@ def draft_token(directory: IssuerDirectory, role: Role, name: str, agents: Seque
 
 
 def register_token(directory: IssuerDirectory, token: Token, *, may_replace: bool = False) -> None:
-    """Make a token valid, in place of any earlier token for its name. The name's holder is unaffected until it is used.
+    """Make a join token valid, and invalidate any earlier token for the same name.
+
+    If a host already has that name, the host keeps it until another host joins with the new token.
 
     Raises:
         IssuerError: The name has another role, or has a holder and `may_replace` is not set.

@@ -53,7 +53,10 @@ class PolicyWatch:
         return reading
 
     def _read(self) -> SourceFiles | str | None:
-        """Return the source or the error of reading it. Return None if it is being written, or the node has none."""
+        """Return the policy's source files, or the error message if they cannot be read.
+
+        Return None if a program is still writing one of the files, or if the node follows no source.
+        """
         try:
             path = followed_source(self._node_dir)
             source = None if path is None else read_source(path, self._node_dir)

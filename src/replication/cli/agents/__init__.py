@@ -1,1 +1,1 @@
-"""The commands for agents and policies: `agents`, `gate`, `sidecar`, `mcp`, `policy`, `eval` and `service publish`."""
+"""The commands for agents and their policies, such as `acp sidecar`, `acp run`, `acp policy` and `acp eval`."""

@@ -1,1 +1,1 @@
-"""The commands for proposals: `propose`, `vote`, `show`, `proposal`, `console` and `service execute`."""
+"""The commands for proposals and pending calls, such as `acp propose`, `acp vote`, `acp approve` and `acp console`."""

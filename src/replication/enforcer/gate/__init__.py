@@ -4,4 +4,5 @@
 * `cache`: the directory that holds the status list on a host, and the clock that measures its age.
 * `sync`: downloads the status list from several sources, and keeps the newest version that verifies.
 * `sources`: the web servers, nodes and directories from which status list files are fetched.
+* `mirror`: the HTTP server that passes the status list on to other hosts.
 """

@@ -100,7 +100,7 @@ def compile_filter(architecture: Architecture) -> bytes:
 
 
 def _skip_call_if(argument: int, values: tuple[int, ...], error: int) -> bytes:
-    """Return code that ends a call with `error` if an argument has one of `values`, and otherwise allows the call."""
+    """Return BPF instructions that fail a system call with `error` if `argument` is in `values`, or else allow it."""
     checks = b"".join(_when(_JUMP_IF_EQUAL, value, _fail(error)) for value in values)
     return _statement(_LOAD, argument) + checks + _statement(_RETURN, _ALLOW)
 

@@ -4,8 +4,8 @@ These modules read no clock, draw no random numbers and open no files or sockets
 
 * `state_machine`: `Core`, which combines the replica, the ledger, the local voter and block synchronization.
 * `local_voter`: the votes of this node, cast by its policy or manually.
-* `permit_evaluator`: the verdicts of this node on permit requests.
-* `denials`: the bounded memory of denied tool calls.
+* `verdict_memory`: this voter's recent verdicts, which become its votes on pending calls.
+* `grants`: the values of the grants in force.
 * `call_counts`, `quarantine`: the count of attacks, and the quarantines that it supports.
 * `dry_run`: the test proposals with which `acp doctor` finds out what the ledger would refuse.
 * `inbox`: the fair queue of incoming peer messages.

@@ -1,10 +1,12 @@
-"""The gRPC services of a node.
+"""The gRPC server of a node. The handlers for tool calls are in `replication.node.permits`.
 
-* `interceptor`: authentication, authorization and quotas for every call. `caller` identifies the caller.
-* `client_service`: the handlers for client calls. `responses` builds their response messages.
-* `permit_service`: the handlers for permit requests from enforcement points.
+* `interceptor`: authentication, authorization and quotas for every call.
+* `pinned_keys`: the client keys that may cast this node's vote.
+* `client_service`, `responses`: the handlers for proposals, votes and the audit log, and their response messages.
+* `agent_service`: the handlers that list agents and their holds.
 * `peer_service`: the handlers for messages and block requests from other nodes.
 * `status_list_service`: the status list, over gRPC and plain HTTP.
-* `status`: error codes, and the conversion of exceptions to gRPC statuses.
+* `policy_reload`: the replacement of the policy without a restart.
+* `local_listener`: the socket for callers on the node's own host.
 * `eviction`: the closing of incoming connections when too many are open.
 """

@@ -1,1 +1,10 @@
-"""The running node: the loop that drives the core, its peers, and its callers with their quotas."""
+"""The I/O around a node's pure core, and what all of the node's handlers share.
+
+* `driver`: the loop that feeds the core, writes its output to disk, and then sends its messages.
+* `peers`: the outgoing connections to the other nodes.
+* `policy_queue`, `policy_budget`: the fair order of policy evaluations, and the bound on their CPU time.
+* `caller`, `quotas`: the identity of a gRPC caller, and its share of the node's resources.
+* `status`: error codes, and the conversion of exceptions to gRPC statuses.
+* `log_keeper`, `volume_watch`: the background work on the audit log and the volume.
+* `counters`: the counts that the metrics report.
+"""

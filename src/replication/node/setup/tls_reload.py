@@ -122,7 +122,7 @@ class CertificateReloader:
 
     @property
     def certificates(self) -> dict[str, bytes]:
-        """The node's TLS certificate and the certificates of the CAs that issued it, by the label of their metrics."""
+        """The node's TLS certificate and those of its CAs, in PEM format. Each key is a label of the expiry metric."""
         files = self.files
         chain = zip(("node", "intermediate"), map(certificate_to_pem, load_chain(files.certificate)), strict=False)
         return dict(chain, ca=issuing_ca(files.certificate, files.authorities))

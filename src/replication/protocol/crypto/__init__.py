@@ -5,5 +5,5 @@
 * `pki`: the certificate authority (CA), and the issuing and validation of TLS certificates.
 * `renewal_messages`: the messages with which a host renews its TLS certificate at the issuer.
 * `revocation`: the entries of a revocation list.
-* `roles`: the identity (cluster, role and name) in a TLS certificate, and the certificate errors.
+* `roles`: the identity (cluster, role and name) in a TLS certificate.
 """

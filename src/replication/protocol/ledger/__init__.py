@@ -11,7 +11,9 @@ block time, and the linter bans clocks, randomness and I/O. `replication.node.st
 * `state`: the replicated state, and the declaration of how each field is copied and saved.
 * `apply`: applies one audit entry to the state.
 * `governance`, `devices`: the rules for governance changes and approver devices.
-* `charges`, `quotas`: what an audit entry costs, and who pays for it.
+* `calls`, `totals`, `grants`, `grant_table`: the rules for pending calls, limits and grants.
+* `sizes`, `quotas`: the size of an audit entry, and the party whose quota it uses.
+* `schedule`: the rule by which a checkpoint becomes due.
 * `execution`: executes a block, and selects the commands for the next block.
 * `application`: adapts the state machine to the interface that `replication.protocol.ordering` requires.
 

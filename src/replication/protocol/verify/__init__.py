@@ -1,10 +1,11 @@
-"""The offline verifier, whose public names `replication.verify` exports.
+"""The offline verifier, which trusts only the genesis file. `replication.verify` exports its public names.
 
-The modules of this package are internal:
+The verifier implements the rules of `replication.protocol.ledger` a second time, and must not import that package.
 
-* `certificate` and `export`: decision certificates and exported audit logs.
+* `certificate`, `export`, `checkpoint`: decision certificates, exported audit logs and checkpoints.
 * `copies`: the comparison of several nodes' audit logs.
-* `status_list` and `permits`: published status lists, permits and verdict logs.
-* `tally`, `replay`, `epochs`, `devices` and `equivocation`: the verifier's own implementation of the rules.
+* `status_list`, `permits`: published status lists, permits and verdict logs.
+* `replay`: checks each audit entry against the entries before it.
+* `tally`, `epochs`, `devices`, `equivocation`, `calls`, `totals`, `grants`: the rules that a replay applies.
 * `genesis_file`: the reading of the genesis file, which is the package's only I/O.
 """

@@ -290,7 +290,7 @@ class _Reader:
         self._held: dict[str, HeldAgent] = {}
 
     async def batch(self, section: str, after: str) -> tuple[list[Agent], str | None]:
-        """Return the next agents of a section, and the name at which the batch ends, or None at the section's end."""
+        """Return the next agents of a section, and the `after` for the next batch, which is None if there is none."""
         if section == _SEEN:
             calls, end = await self._seen_batch(after)
             names = sorted(calls, key=tree_key)

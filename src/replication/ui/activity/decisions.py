@@ -81,7 +81,7 @@ async def follow_decisions(
 
 
 async def _read_pages(client: AsyncClient, panel: VoterPanel, start: int) -> dict[str, EntryPage]:
-    """Return the next page of tallies from all but f of the current voters, or from more."""
+    """Return each voter's next page of tallies, by voter ID. At most f of the current voters are missing."""
 
     async def read_page(voter: str) -> EntryPage:
         page = await panel.call(voter, ListEntriesRequest(start, PAGE_SIZE, AuditEventType.TALLY))

@@ -57,7 +57,7 @@ class QueuePage:
 
 
 def agent_of(call: ProposalInfo) -> str:
-    """Return the part of an agent's name that the agent cannot choose, and so cannot vary to get more rows."""
+    """Return the fixed part of the agent's name. An agent could vary the rest of its name to get more rows."""
     return account_of(call.target, call.fixed_parts)
 
 
