@@ -395,7 +395,7 @@ BUGS: Final = (
          (_REPLICA, "self.is_voter and not self._safety.signing_disabled_reason and bool(self.signing_disabled_reason)", "self.is_voter and bool(self.signing_disabled_reason) and self._now_ms < self.pacemaker.entered_ms + 50")),
     _bug("unbounded-message-type", "a new message type makes its receivers verify any number of signatures", f"{ENUMERATED}voter sends gossip",
          (_MESSAGES, "Message = (\n", 'class Gossip(TaggedStruct, frozen=True, tag="gossip"):\n    rumors: tuple[Signed[Timeout], ...] = ()\n\n\nMessage = (\n    Gossip\n    | '),
-         (_MESSAGES, "    Signed: MessageLimits(", '    Gossip: MessageLimits(_VOTER, MAX_COMMAND_BYTES, 0, 1, "nothing"),\n    Signed: MessageLimits('),
+         (_MESSAGES, "    Signed: MessageLimits(", '    Gossip: MessageLimits(_VOTER, OFFER_BYTES, 0, 1, "nothing"),\n    Signed: MessageLimits('),
          (_REPLICA, "    BlockRequest,\n", "    BlockRequest,\n    Gossip,\n"),
          (_REPLICA, "            BlockRequest: self._on_block_request,\n", "            BlockRequest: self._on_block_request,\n            Gossip: self._on_gossip,\n"),
          (_REPLICA, "    def _on_block_request(", "    def _on_gossip(self, sender: str, message: Any) -> None:\n        for rumor in message.rumors:\n            rumor.verifies(self._key.public_key)\n\n    def _on_block_request(")),

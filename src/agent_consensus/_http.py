@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
 from agent_consensus.errors import CallerError, PermitUnavailableError
 from agent_consensus.formats.names import is_agent
-from agent_consensus.protocol import ADDRESS_VARIABLE, AGENT_HEADER, TOKEN_VARIABLE
+from agent_consensus.protocol import ADDRESS_VARIABLE, AGENT_HEADER, IDLE_SECONDS, MAX_RESPONSE_BYTES, TOKEN_VARIABLE
 
 T = TypeVar("T")
 
@@ -34,7 +34,6 @@ T = TypeVar("T")
 O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
 """Linux's flag, which a Python that was built for an old C library lacks, such as conda's 3.11.0."""
 
-MAX_RESPONSE_BYTES: Final = 17 * 2**20
 
 MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path that every system accepts as the address of a socket. Only Linux can reach a longer one."""
@@ -45,8 +44,6 @@ BACKLOG_RETRY_SECONDS: Final = 0.05
 MAX_IDLE_CONNECTIONS: Final = 0 if sys.platform == "win32" else 64
 """Windows keeps none, because asyncio ties a socket to a completion port there, and cannot do that twice."""
 
-IDLE_SECONDS: Final = 120.0
-"""The time for which an idle connection is reused. A firewall can drop an older one without telling either side."""
 
 _CHUNK_BYTES: Final = 2**16
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([2-5]\d\d) ")

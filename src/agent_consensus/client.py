@@ -41,6 +41,7 @@ from agent_consensus.protocol import (
     MAX_WAIT_SECONDS,
     REQUEST_SECONDS,
     STATUS_SECONDS,
+    WAIT_STEP_SECONDS,
     Allowed,
     CallBody,
     CallList,
@@ -60,8 +61,6 @@ T = TypeVar("T")
 FIRST_WAIT_SECONDS: Final = 0.1
 """How long a call waits for approvers before the client logs the proposal."""
 
-WAIT_STEP_SECONDS: Final = 10.0
-"""How long a call waits before the client checks whether there is a new proposal to log."""
 
 RECONNECT_SECONDS: Final = 0.5
 """The delay before a pending call is sent again to a sidecar that is down."""

@@ -1,4 +1,4 @@
-"""The messages of the sidecar's HTTP API, which clients in every language rely on.
+"""The messages and the bounds of the sidecar's HTTP API, which clients in every language rely on.
 
 A release may add optional fields, and never removes or changes one. The docstrings of the messages are published in the
 sidecar's OpenAPI document.
@@ -19,7 +19,8 @@ from agent_consensus.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
-from agent_consensus.formats.transcripts import EMPTY_HEAD, TranscriptEntry
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, TranscriptEntry
 from agent_consensus.pending import MAX_USER_LENGTH, PendingCall
 
 ADDRESS_VARIABLE: Final = "ACP_SIDECAR"
@@ -34,14 +35,38 @@ MAX_KEY_LENGTH: Final = 1024
 MAX_REPORTED_KINDS: Final = 64
 """The number of kinds of unrecognized items that a response lists, or that a client logs."""
 
+MAX_BODY_BYTES: Final = 8 * 1024 * 1024
+"""The maximum size of a request body. Long strings reach the voters as digests, so a body can exceed a permit."""
+
+assert MAX_TRANSCRIPT_BYTES + MAX_REQUEST_BYTES < MAX_BODY_BYTES, "a body must fit a call with its whole transcript"
+
+MAX_LIST_BYTES: Final = 16 * 2**20
+"""The size at which a list of calls ends, so that it fits into a client's response limit."""
+
+MAX_RESPONSE_BYTES: Final = MAX_LIST_BYTES + 2**20
+"""The largest response that a client reads. It fits a full list of calls with the headers."""
+
+WAIT_STEP_SECONDS: Final = 10.0
+"""How long a call waits before the client checks whether there is a new proposal to log."""
+
 MAX_WAIT_SECONDS: Final = 50
 """The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
 
 REQUEST_SECONDS: Final = 55.0
 """The time within which the sidecar responds to a request for a permit."""
 
+assert WAIT_STEP_SECONDS <= MAX_WAIT_SECONDS < REQUEST_SECONDS, "the sidecar must accept a client's wait, and finish it"
+
 STATUS_SECONDS: Final = 10.0
 """The time within which the sidecar responds to a request for an agent's status."""
+
+IDLE_SECONDS: Final = 120.0
+"""The time for which an idle connection is reused. A firewall can drop an older one without telling either side."""
+
+KEEP_ALIVE_SECONDS: Final = 3600
+"""The idle timeout of an authenticated connection. It exceeds any gateway's, because closing first fails a request."""
+
+assert IDLE_SECONDS < KEEP_ALIVE_SECONDS, "a client must not reuse a connection that the sidecar is closing"
 
 
 class Outcome(StrEnum):

@@ -37,14 +37,8 @@ import msgspec
 from agent_consensus.errors import InvalidToolCallError
 from agent_consensus.formats import tags
 from agent_consensus.formats.canonical import MAX_DEPTH, MAX_INTEGER, canonical_json, is_text, parse_canonical
-from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from agent_consensus.formats.tools import MAX_ARGUMENT_BYTES, MAX_ARGUMENT_DEPTH
 from agent_consensus.formats.transcripts import without_surrogates
-
-MAX_ARGUMENT_BYTES: Final = MAX_REQUEST_BYTES - 8 * 1024
-"""The maximum size of encoded arguments, which leaves room for the context and the other fields of a request."""
-
-MAX_ARGUMENT_DEPTH: Final = 24
-"""The maximum nesting depth of encoded arguments, which leaves room for the records that wrap them."""
 
 MAX_SECRETS: Final = 16
 """The maximum number of secrets in one call. The digest of each takes about 0.1 seconds."""

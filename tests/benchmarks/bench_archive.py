@@ -23,11 +23,12 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from tests.support.protocol.limits import agreed, charge, submit
 
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.admin.hosts.backups import _stored_lines
 from replication.node.storage.checkpoints import prune
 from replication.node.storage.database import Store
 from replication.protocol.ledger import quotas
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.schema.records import Proposal, Revoke, VerdictRoot
 from replication.verify import verify_certificate, verify_export
 

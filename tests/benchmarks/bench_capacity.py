@@ -13,8 +13,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.protocol.ledger import quotas
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.schema.records import VerdictRoot
 from replication.protocol.schema.voting_rules import ClusterRules
 

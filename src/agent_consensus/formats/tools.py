@@ -10,6 +10,12 @@ from agent_consensus.formats.canonical import is_text
 MAX_REQUEST_BYTES: Final = 60 * 1024
 """The maximum size of a permit request, which must fit into a proposal's evidence if it goes to approvers."""
 
+MAX_ARGUMENT_BYTES: Final = MAX_REQUEST_BYTES - 8 * 1024
+"""The maximum size of encoded arguments, which leaves room for the context and the other fields of a request."""
+
+MAX_ARGUMENT_DEPTH: Final = 24
+"""The maximum nesting depth of encoded arguments, which leaves room for the records that wrap them."""
+
 MAX_TOOL_LENGTH: Final = 256
 """The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
 

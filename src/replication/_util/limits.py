@@ -1,12 +1,19 @@
 """Limits and constants on which both ends of a connection, or the writer and the reader of a file, must agree.
 
-Changing a value affects compatibility with other releases. The limits of the ordering protocol are in
-`protocol.ordering.limits`, and a node's quotas for its callers are in `node.runtime.quotas`.
+Changing a value affects compatibility with other releases. A bound that depends on another bound is derived from it,
+or an assertion states the relation, so an inconsistent change fails on import. The other families of bounds are in:
+
+* `agent_consensus.protocol`: the sidecar's HTTP API.
+* `protocol.ordering.limits`: commands, blocks and the messages between nodes.
+* `node.runtime.quotas` and `node.permits.permit_quotas`: a node's quotas for its callers.
 """
 
 from __future__ import annotations
 
 from typing import Final
+
+from agent_consensus.formats.canonical import MAX_DEPTH
+from agent_consensus.formats.tools import MAX_ARGUMENT_DEPTH, MAX_REQUEST_BYTES
 
 PROTOCOL_VERSION: Final = 2
 """The newest version of the messages, records and execution rules that this release supports.
@@ -18,14 +25,37 @@ cluster's `ClusterRules.protocol_version` has been raised too.
 OLDEST_PROTOCOL_VERSION: Final = 2
 """The oldest version that this release can read. Clusters of release 0.3 and earlier have version 1."""
 
-MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""The largest gRPC message that a node accepts. It must fit a page of blocks that ends with a maximum-size block."""
 
-MAX_RESPONSE_BYTES: Final = 17 * 1024 * 1024
-"""The largest gRPC message that a client accepts. It must fit one export line: a whole block with its proofs."""
+LOCAL_OPERATOR: Final = "local-operator"
+"""The name that the audit log records for a caller on the local socket. No pin or TLS certificate may use it."""
+
+ERROR_DOMAIN: Final = "agent-consensus"
+"""The domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
+
+DAY_MS: Final = 24 * 3600 * 1000
+
+# ---------------------------------------------------------------------------------------------------------------- sizes
+# A call's arguments travel in a permit request, which becomes a proposal's evidence if the call goes to approvers.
+# `protocol.ordering.limits` continues the chain from the evidence to a command, a block and a gRPC message.
 
 MAX_EVIDENCE_BYTES: Final = 64 * 1024
 """The maximum size of a proposal's evidence as canonical JSON. Every voter stores it and passes it to its policy."""
+
+assert MAX_REQUEST_BYTES < MAX_EVIDENCE_BYTES, "every permit request must be able to go to approvers"
+
+MAX_EVIDENCE_DEPTH: Final = 32
+"""The maximum nesting depth of evidence, which leaves room for the records that wrap it."""
+
+assert MAX_ARGUMENT_DEPTH < MAX_EVIDENCE_DEPTH < MAX_DEPTH, "evidence wraps arguments, and a record wraps evidence"
+
+MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
+"""The largest gRPC message that a node accepts. This is also the default of gRPC."""
+
+MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+"""The maximum size of one line of an export or a backup, enough for a block that ends about 20,000 proposals."""
+
+MAX_RESPONSE_BYTES: Final = MAX_LINE_BYTES + 1024 * 1024
+"""The largest gRPC message that a client accepts. A node sends each line of an export in one piece."""
 
 MAX_TEXT: Final = 1024
 """The maximum length of a vote's reason or a receipt's detail, in characters."""
@@ -33,16 +63,66 @@ MAX_TEXT: Final = 1024
 MAX_GENESIS_BYTES: Final = 8 * 1024 * 1024
 """The maximum size of a genesis file. A hundred voters take about 50 KiB, and a carried hold about 130 bytes."""
 
-
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
 """The maximum number of items in one page of a list response."""
 
-LOCAL_OPERATOR: Final = "local-operator"
-"""The name that the audit log records for a caller on the local socket. No pin or TLS certificate may use it."""
+# ------------------------------------------------------------------------------------------- a sidecar's load on a node
+# A node refuses the calls that exceed its quotas. A sidecar stays within those quotas, so that its calls wait instead.
 
-ERROR_DOMAIN: Final = "agent-consensus"
-"""The domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
+MAX_CLIENT_CALLS: Final = 512
+"""The number of concurrent RPCs that a node allows one client. Each holds a task and up to 128 KiB."""
+
+MAX_SUBMITTED_CALLS: Final = MAX_CLIENT_CALLS // 2
+"""The number of limited calls that a sidecar submits at once. Its other RPCs remain free for reviews."""
+
+MAX_SUBMITTED_CALLS_PER_ACCOUNT: Final = MAX_SUBMITTED_CALLS // 4
+"""The number of one account's limited calls that a sidecar submits at once, which leaves turns for other accounts."""
+
+MAX_EVALUATING_CALLS: Final = 128
+"""The number of one account's calls that a sidecar sends to the voters at once.
+
+This is also the highest `permits.concurrency` of a node, because one sidecar could not use more.
+"""
+
+MAX_EVALUATING_BYTES: Final = 1024 * 1024
+"""The total size of one account's calls that a sidecar sends to the voters at once.
+
+Further calls wait in the sidecar, where their permit request does not exist yet and cannot expire. A node's queue for
+the account is larger, which `node.permits.permit_quotas` asserts.
+"""
+
+# -------------------------------------------------------------------------------- timeouts between a sidecar and a node
+
+NODE_SUBMISSION_SECONDS: Final = 2.0
+"""How long a node lets a call wait for its turn and for a block, before it reports that the call has no proposal."""
+
+APPROVAL_REQUEST_SECONDS: Final = 5.0
+"""The time limit of one voter's RequestApproval or WithdrawApproval call, apart from the requested wait."""
+
+assert NODE_SUBMISSION_SECONDS < APPROVAL_REQUEST_SECONDS, "a busy node must respond before the sidecar gives up on it"
+
+HEAD_WAIT_SECONDS: Final = 15
+"""The time for which a sidecar asks a node to delay its response while the status list's head file is unchanged."""
+
+MAX_HEAD_WAIT_SECONDS: Final = 2 * HEAD_WAIT_SECONDS
+"""The longest time for which a node delays such a response, whatever the client asks for."""
+
+# ----------------------------------------------------------------------------------------------------------- thresholds
+
+MAX_THRESHOLD: Final = 100
+"""The highest number of attacks that a policy file can require for an automatic quarantine."""
+
+MAX_ACCOUNT_CALLS: Final = 256
+"""The number of one account's calls that a node can count toward an automatic quarantine."""
+
+assert MAX_THRESHOLD <= MAX_ACCOUNT_CALLS, "an agent must be able to reach every threshold"
+
+MAX_BLOCK_LAG: Final = 50
+"""The lag in blocks above which a node is not ready, and above which the console reports a fault.
+
+A busy cluster commits fewer blocks between two heartbeats.
+"""
 
 
 def truncate_text(text: str, limit: int = MAX_TEXT) -> str:

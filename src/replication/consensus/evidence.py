@@ -7,10 +7,8 @@ from typing import Any, Final
 import msgspec
 
 from agent_consensus.formats.canonical import canonical_json
+from replication._util.limits import MAX_EVIDENCE_DEPTH
 from replication.errors import CanonicalJSONError, InvalidEvidenceError
-
-MAX_EVIDENCE_DEPTH: Final = 32
-"""The maximum nesting depth of evidence, which leaves room for the records that wrap it."""
 
 
 def copy_evidence(evidence: object) -> dict[str, Any]:

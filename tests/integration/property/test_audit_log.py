@@ -21,7 +21,7 @@ from tests.support.protocol.limits import agreed, charge, charge_command, review
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
-from replication._util.limits import format_proposal_id
+from replication._util.limits import DAY_MS, format_proposal_id
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.storage.checkpoints import prune
 from replication.node.storage.database import Store
@@ -29,7 +29,7 @@ from replication.node.storage.proofs import export_lines
 from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ledger.state import DAY_MS, OpenProposal, State
+from replication.protocol.ledger.state import OpenProposal, State
 from replication.protocol.ledger.validate import check_command
 from replication.protocol.ordering.application import Body, CommandError
 from replication.protocol.ordering.safety_rules import SafetyState

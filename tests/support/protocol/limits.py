@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.node.storage.proofs import root_proof
 from replication.protocol.ledger.calls import charge_request_for
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.ledger.totals import Totals
 from replication.protocol.schema.permits import (
     Permit,

@@ -28,6 +28,7 @@ from tests.support.served_http import ServedHttp
 from replication._util.addresses import split_address
 from replication._util.codec import decode, encode
 from replication._util.http import Message, Receive, Send, serve_http
+from replication._util.limits import DAY_MS
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.join_request import (
@@ -42,7 +43,7 @@ from replication.admin.issuer import administration, admission, errors, joining,
 from replication.admin.issuer.administration import IssuerPlan, NewCluster
 from replication.admin.issuer.admission import Issuer
 from replication.admin.issuer.connection import IssuerConnection
-from replication.admin.issuer.directory import DAY_MS, IssuerDirectory
+from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.founding import draft_genesis
 from replication.admin.issuer.joining import JoinOptions, JoinResult
 from replication.admin.issuer.messages import JOIN_PATH, MAX_APPLICATION_BYTES, Admission

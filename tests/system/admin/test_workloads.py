@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from tests.support.admin.issuer import IssuedCluster, Result, issued_cluster
 from tests.support.admin.kubernetes_tokens import ACCOUNT, TokenSigner, token_signer
 
+from replication._util.limits import DAY_MS
 from replication.admin.enrollment.join_request import make_request
 from replication.admin.issuer import workloads
 from replication.admin.issuer.connection import IssuerConnection
-from replication.admin.issuer.directory import DAY_MS, IssuerDirectory
+from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.errors import IssuerUnavailableError, TokenMismatchError, TokenUnknownError
 from replication.admin.issuer.joining import JoinOptions, join
 from replication.admin.issuer.messages import Admission

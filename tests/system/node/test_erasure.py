@@ -13,11 +13,11 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import until
 from tests.support.ui.served_console import Visitor, served_console
 
+from replication._util.limits import DAY_MS
 from replication.api.client import ClientConfig
 from replication.errors import ConflictError
 from replication.node.setup.directory import check_node_dir
 from replication.node.storage.database import Store, Write
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

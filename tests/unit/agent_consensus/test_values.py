@@ -35,7 +35,8 @@ from tests.support.enforcer.tool_arguments import (
 from agent_consensus.errors import InvalidToolCallError
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.tags import is_opaque, plain_view
-from agent_consensus.values import MAX_ARGUMENT_BYTES, MAX_SECRETS, encode_arguments, parse_json, restore_arguments
+from agent_consensus.formats.tools import MAX_ARGUMENT_BYTES
+from agent_consensus.values import MAX_SECRETS, encode_arguments, parse_json, restore_arguments
 
 
 def seen(value: Any) -> Any:

@@ -16,7 +16,7 @@ from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode
-from replication._util.limits import format_proposal_id
+from replication._util.limits import DAY_MS, format_proposal_id
 from replication.api import convert
 from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
 from replication.cli.audit.archive_files import archives_in, expand
@@ -26,7 +26,7 @@ from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
 from replication.node.rpc import responses
 from replication.node.storage.archives import archive_name
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.schema.epochs import Add, Remove
 from replication.protocol.verify.export import Export
 from replication.ui.activity import decisions

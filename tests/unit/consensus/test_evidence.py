@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from agent_consensus.formats.canonical import canonical_json
-from replication.consensus.evidence import MAX_EVIDENCE_DEPTH, copy_evidence
+from replication._util.limits import MAX_EVIDENCE_DEPTH
+from replication.consensus.evidence import copy_evidence
 from replication.errors import InvalidEvidenceError
 
 

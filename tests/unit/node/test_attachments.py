@@ -12,10 +12,10 @@ from tests.support.node.small_world import SmallWorld
 
 from acp_harness.simulation.scenario import Faulty
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.errors import PeerError
 from replication.node.storage.retention import FIRST_PASS_MS
 from replication.protocol.ledger.results import Outcome
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
 from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
 from replication.protocol.schema.records import (

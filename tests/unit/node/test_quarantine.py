@@ -16,11 +16,12 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
+from replication._util.limits import MAX_ACCOUNT_CALLS
 from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core import Core
-from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall, CountRule
+from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
 from replication.node.permits.core.permit_evaluator import PermitEvaluator

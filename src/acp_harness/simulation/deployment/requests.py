@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, inspect, structs
 
-from agent_consensus.values import MAX_ARGUMENT_BYTES
+from agent_consensus.formats.tools import MAX_ARGUMENT_BYTES
 
 LARGE_OBJECT: Final = {"padding": "x" * (MAX_ARGUMENT_BYTES - 1024)}
 """An object that just fits into the arguments of a tool call, and therefore also into evidence."""

@@ -32,6 +32,7 @@ from replication.enforcer.gate.sources import node_sources
 from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import ConflictError, ReplicationError, ResponseError
 from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ledger.validate import MAX_RECEIPTS
 from replication.protocol.schema.records import Receipt, Signed
 from replication.protocol.schema.status_list import PendingAction
 
@@ -40,7 +41,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS: Final = 2.0
 """The interval between two checks for actions and receipts to retry."""
 
-MAX_ATTEMPTS: Final = 4
+MAX_ATTEMPTS: Final = MAX_RECEIPTS // 2
 """The number of attempts after which the executor gives up on a decision.
 
 It is half the number of receipts that the cluster accepts, so that the attempts after `--retry` can also be reported.

@@ -45,11 +45,12 @@ import grpc
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
+from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.hosts.health import local_channel
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
-from replication.node.runtime.peers import FETCH_BYTES, fetching
+from replication.node.runtime.peers import fetching
 from replication.node.setup.config import (
     TABLES,
     NodeConfig,
@@ -75,6 +76,7 @@ from replication.policy.source_record import COPY_DIRECTORY, RECORD_FILE
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Epoch
@@ -83,9 +85,6 @@ from replication.protocol.schema.records import Block, QuorumCertificate
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
 from replication.v1 import peer_pb2
-
-MAX_LINE_BYTES: Final = 16 * 1024 * 1024
-"""The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""
 
 RPC_TIMEOUT_SECONDS: Final = 30.0
 

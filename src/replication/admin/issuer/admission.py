@@ -17,10 +17,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from replication._util.limits import DAY_MS
 from replication._util.ratelimit import RateLimiter
 from replication.admin.enrollment.join_request import JoinRequest, parse_request
 from replication.admin.issuer import founding
-from replication.admin.issuer.directory import DAY_MS, IssuerDirectory
+from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.errors import (
     IssuerUnavailableError,
     JoinConflictError,

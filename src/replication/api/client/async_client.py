@@ -64,6 +64,7 @@ EXPORT_TIMEOUT_SECONDS: Final = 600.0
 """The default time limit for exporting or verifying the whole audit log, which can take minutes."""
 
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
+"""The time for which a survey waits for a node's own status."""
 
 FINAL_QUERY_SECONDS: Final = 1.0
 """The time limit of the last query that is made after a wait has timed out."""

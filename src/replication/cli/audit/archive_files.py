@@ -15,12 +15,13 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.codec import normalize_text_file
+from replication._util.limits import MAX_LINE_BYTES
 from replication.cli.common.output import note
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.errors import read
-from replication.protocol.verify.export import MAX_LINE_BYTES, Export
+from replication.protocol.verify.export import Export
 from replication.protocol.verify.genesis_file import load_genesis
 
 INSTALLED_NODES: Final = Path("/var/lib/acp")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import typer
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.groups import change_warnings
 from replication.api.client import Client
+from replication.api.client.async_client import GRACE_MS
 from replication.api.messages import Membership, ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.key_file import KeyFile, read_confirmed
@@ -34,9 +35,6 @@ from replication.errors import (
 )
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.status import deadline, outlook
-
-DEADLINE_GRACE_MS: Final = 10_000
-"""The time in milliseconds that --wait keeps waiting after a proposal's deadline."""
 
 
 def vote(
@@ -131,13 +129,13 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
     """Poll a proposal until it is decided, or until the client's only node is no longer a voter, and return it.
 
     Raises:
-        UndecidedError: The proposal is still open `DEADLINE_GRACE_MS` after its deadline.
+        UndecidedError: The proposal is still open `GRACE_MS` after its deadline.
     """
     if not proposal.decided:
         note(f"{proposal.id} {outlook(proposal, host_time_ms(), membership)}.")
     while not proposal.decided:
         ends_ms, _ = deadline(proposal)
-        if host_time_ms() > ends_ms + DEADLINE_GRACE_MS:
+        if host_time_ms() > ends_ms + GRACE_MS:
             raise UndecidedError(proposal.id, ends_ms)
         time.sleep(POLL_SECONDS)
         with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage

@@ -17,6 +17,7 @@ from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Availability, Finding
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig, ClusterOverview, merge
+from replication.api.client.async_client import SURVEY_TIMEOUT_SECONDS
 from replication.api.client.epochs import fetch_epochs
 from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
@@ -38,9 +39,6 @@ NODE_LOCAL_FIELDS = {
 }
 """The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
 
-
-SURVEY_SECONDS = 2.0
-"""The time in seconds to wait for a node's own status before using the status that another node reports for it."""
 
 MAX_PROBLEMS = 8
 """The number of the doctor's findings that the text shows."""
@@ -77,7 +75,7 @@ def status(
             reject_options("--epoch-pin asks every voter", node=options.node)
             pin = _proven_pin(client, lambda: (endpoint.voter_id for endpoint in client.endpoints))
             return CommandResult({"epoch_pin": pin}, *filter(None, [pin]), code=0 if pin else ExitCode.VERIFICATION)
-        statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
+        statuses = client.survey(timeout_seconds=min(SURVEY_TIMEOUT_SECONDS, options.timeout), up_to_date=True)
         if options.node is not None or not statuses:
             # Unlike a survey, a normal request retries and raises an error that explains why no node responds.
             node_status = client.status(node=options.node)
@@ -171,7 +169,7 @@ def _proven_pin(client: Client, nodes: Callable[[], Iterable[str]]) -> str:
     while node := next((name for name in nodes() if name not in asked), None):  # A response can reveal new voters.
         asked.add(node)
         proven = EpochChain(known.genesis)
-        send: Any = partial(asyncio.to_thread, client.call, node=node, timeout_seconds=SURVEY_SECONDS)
+        send: Any = partial(asyncio.to_thread, client.call, node=node, timeout_seconds=SURVEY_TIMEOUT_SECONDS)
         try:
             asyncio.run(fetch_epochs(proven, send))
         except ReplicationError as error:

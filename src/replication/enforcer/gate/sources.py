@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
+from replication._util.limits import HEAD_WAIT_SECONDS
 from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import CallerError, PeerError, VerificationError
 from replication.protocol.verify.epochs import EpochChain
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
 
     from replication.api.client import AsyncClient
 
-WAIT_SECONDS: Final = 15
-"""The time for which a node may delay a long-polling request for an unchanged head file."""
 
 REQUEST_SECONDS: Final = 10
 """The time limit of a request, in addition to any long-polling delay. It covers the whole response."""
@@ -91,7 +90,11 @@ class NodeSource(StatusListSource):
     async def get(self, name: str) -> bytes:
         digest = sha256(self._head).hexdigest() if name == HEAD_FILE else ""
         raw = await self._client.get_status_list_file(
-            name, digest, 1000 * WAIT_SECONDS, node=self.name or None, timeout_seconds=WAIT_SECONDS + REQUEST_SECONDS
+            name,
+            digest,
+            1000 * HEAD_WAIT_SECONDS,
+            node=self.name or None,
+            timeout_seconds=HEAD_WAIT_SECONDS + REQUEST_SECONDS,
         )
         _require_size(name, raw)
         if name == HEAD_FILE:
@@ -152,9 +155,11 @@ class WebSource(StatusListSource):
 
         requested_at = time.monotonic()
         is_conditional = name == HEAD_FILE and self._is_etag_reliable
-        conditions = [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % WAIT_SECONDS)] if is_conditional else []
+        conditions = (
+            [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % HEAD_WAIT_SECONDS)] if is_conditional else []
+        )
         try:
-            async with asyncio.timeout(REQUEST_SECONDS + WAIT_SECONDS * (is_conditional and self.long_polls)):
+            async with asyncio.timeout(REQUEST_SECONDS + HEAD_WAIT_SECONDS * (is_conditional and self.long_polls)):
                 response, body = await self._request(name, conditions)
         except (OSError, UnicodeError, httpx2.TransportError) as error:
             problem = "the request timed out" if isinstance(error, TimeoutError) else str(error) or repr(error)

@@ -39,7 +39,8 @@ CODEX_FEATURES: Final = {"hooks": True, "unified_exec_tty": False}
 
 MAX_SETTINGS_BYTES: Final = 16 << 20
 
-_TIMEOUT_SECONDS: Final = 600
+_TIMEOUT_SECONDS: Final = 30 * hook_client.DEADLINE_SECONDS
+"""The coding agent's time limit for a hook. The hook's own deadline must come first, because it blocks the call."""
 _GEMINI_TIMEOUT_MS: Final = 2**31 - 1
 """The longest timer of Node.js, about 25 days. Gemini CLI runs the tool when a hook times out."""
 

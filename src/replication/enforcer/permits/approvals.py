@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from replication._util.codec import decode, encode
+from replication._util.limits import APPROVAL_REQUEST_SECONDS
 from replication._util.tasks import cancel_all, ignore_error, keep
 from replication.api import messages
 from replication.api.client.config import Endpoint
@@ -26,9 +27,6 @@ from replication.protocol.schema.records import MAX_REASON, TallyCause
 from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
 from replication.protocol.verify.errors import require
 from replication.protocol.verify.permits import check_approval, check_charge
-
-APPROVAL_REQUEST_SECONDS: Final = 5.0
-"""The time limit of one voter's RequestApproval or WithdrawApproval call, apart from the requested wait."""
 
 MIN_WAIT_SECONDS: Final = 1.0
 """The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""

@@ -12,16 +12,13 @@ from contextlib import AsyncExitStack, suppress
 from typing import Final
 from weakref import WeakValueDictionary
 
+from replication._util.limits import MAX_SUBMITTED_CALLS, MAX_SUBMITTED_CALLS_PER_ACCOUNT
 from replication.enforcer.permits.approvals import Approvals, Review
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import Permit
 
 CHARGE_SECONDS: Final = 6.0
 """The time for which a call waits for its turn and for its block. It leaves time to replace a coordinator."""
-
-MAX_CALLS: Final = 256
-MAX_CALLS_PER_ACCOUNT: Final = 64
-"""The numbers of calls that are submitted at once. More would use up the RPCs that a node allows one client."""
 
 
 class Charging:
@@ -39,7 +36,7 @@ class Charging:
         review = Review(None)
         with suppress(TimeoutError):
             async with asyncio.timeout(CHARGE_SECONDS), AsyncExitStack() as turns:
-                for owner, size in (permit.request.account, MAX_CALLS_PER_ACCOUNT), ("", MAX_CALLS):
+                for owner, size in (permit.request.account, MAX_SUBMITTED_CALLS_PER_ACCOUNT), ("", MAX_SUBMITTED_CALLS):
                     await turns.enter_async_context(self._turns.setdefault(owner, asyncio.Semaphore(size)))
                 while not review.has_ended:
                     review = await self._approvals.request(permit, voters(), CHARGE_SECONDS)

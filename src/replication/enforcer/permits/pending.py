@@ -19,6 +19,7 @@ from msgspec import json
 from agent_consensus.formats.arguments import Renderer, argument_rows
 from agent_consensus.formats.quoting import quote
 from agent_consensus.pending import CallFinding, PendingCall
+from agent_consensus.protocol import MAX_LIST_BYTES
 from replication._util.tasks import cancel_all
 from replication.enforcer.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.errors import ReplicationError
@@ -36,8 +37,6 @@ RECHECK_SECONDS: Final = 1.0
 LONG_POLL_SECONDS: Final = 10.0
 """The time for which the voters may hold one request for a decision."""
 
-MAX_LIST_BYTES: Final = 16 * 2**20
-"""The size at which a list of calls ends, so that it fits into a client's response limit."""
 
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""

@@ -11,22 +11,16 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final, TypeVar
 
+from agent_consensus.protocol import MAX_BODY_BYTES
+from replication._util.limits import MAX_EVALUATING_BYTES, MAX_EVALUATING_CALLS
+
 T = TypeVar("T")
 
-MAX_EVALUATING_BYTES: Final = 1024 * 1024
-"""The maximum total size of one account's calls that wait for verdicts.
-
-A voter refuses the calls that overflow its queue for the account, which is twice as large, or that expire in that
-queue. Further calls therefore wait in the sidecar, where their permit request does not exist yet and cannot expire.
-"""
-
-MAX_EVALUATING_CALLS: Final = 128
-"""The maximum number of one account's calls that wait for verdicts. It is the highest `permits.concurrency`."""
 
 DEFAULT_OPEN_REQUESTS: Final = 1024
 """The default quota of one account's unanswered requests, including those that wait for approvers."""
 
-MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
+MAX_OPEN_BYTES: Final = 4 * MAX_BODY_BYTES
 """The maximum total size of the bodies of one account's unanswered requests and unread responses."""
 
 

@@ -17,6 +17,7 @@ from typing import Final
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
+from agent_consensus.protocol import KEEP_ALIVE_SECONDS, MAX_BODY_BYTES
 from replication._util.addresses import is_loopback
 from replication._util.http import Message, Receive, Send, connection_of, serve_http
 from replication._util.listener import ANONYMOUS, MAX_CONNECTIONS, Connection, connection_limit
@@ -29,9 +30,6 @@ from replication.enforcer.sidecar.tokens import TOKEN_PREFIX, TokenStore
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
 from replication.protocol.schema.secrets import mask_text
 
-MAX_BODY_BYTES: Final = 8 * 1024 * 1024
-"""The maximum size of a request body. Long strings reach the voters as digests, so a body can exceed a permit."""
-
 COLLECTION_BYTES: Final = 32 * 1024 * 1024
 """The total size of request bodies after which the server collects garbage.
 
@@ -42,8 +40,6 @@ so it would leave gigabytes of refused bodies in memory.
 SPARE_CONNECTIONS: Final = 256
 """The connections that an account may have beyond its quota of open requests, which stay idle or receive a refusal."""
 
-KEEP_ALIVE_SECONDS: Final = 3600
-"""The idle timeout of an authenticated connection. It exceeds any gateway's, because closing first fails a request."""
 
 SWITCH_SECONDS: Final = 0.001
 """The time for which a thread that parses a large body can delay the event loop after each of its system calls."""

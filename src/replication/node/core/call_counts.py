@@ -17,13 +17,12 @@ from msgspec.structs import replace
 from agent_consensus.formats.names import covers
 from replication._util.codec import CanonicalStruct, decode, encode
 from replication._util.grouping import group_by_key
+from replication._util.limits import MAX_ACCOUNT_CALLS
 from replication._util.ratelimit import fair_shares
 
 STORAGE_PREFIX: Final = "counted "
 """The start of the storage key of each counted call."""
 
-MAX_ACCOUNT_CALLS: Final = 256
-"""The maximum number of counted calls of one account."""
 
 DEFAULT_MAX_CALLS: Final = 8192
 """The default maximum number of counted calls. A running node derives its maximum from `memory_mib` instead."""

@@ -52,16 +52,10 @@ from replication.protocol.ledger.validate import (
     gets_early_votes,
 )
 from replication.protocol.ordering.application import Command
-from replication.protocol.ordering.limits import MAX_PENDING_PER_VOTER
+from replication.protocol.ordering.limits import MAX_EARLY_VOTES, MAX_TOTAL_EARLY_VOTES
 from replication.protocol.schema.epochs import Checkpoint, UpdateRules
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
-
-MAX_EARLY_VOTES: Final = 512
-"""The maximum number of early votes on one proposer's uncommitted proposals. Honest load stays below this limit."""
-
-MAX_TOTAL_EARLY_VOTES: Final = MAX_PENDING_PER_VOTER // 4
-"""The maximum number of early votes across all proposers, which leaves room in the mempool for ordinary votes."""
 
 MAX_REQUEST_IDS: Final = 16
 """The number of request IDs of manual votes that are kept per proposal. A retry of an older request is a new vote."""

@@ -31,7 +31,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from replication._util.codec import encode
-from replication._util.limits import PROTOCOL_VERSION
+from replication._util.limits import DAY_MS, PROTOCOL_VERSION
 from replication.api.messages import ApproverPolicy
 from replication.consensus.model import VoteValue
 from replication.errors import OperatorError, PeerError, ReplicationError
@@ -47,19 +47,13 @@ from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.results import Outcome, Reason, refused
-from replication.protocol.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
+from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.protocol.ordering.application import Command, CommandError
 from replication.protocol.ordering.batching import BatchTimer
 from replication.protocol.ordering.block_sync import BlockSync
+from replication.protocol.ordering.limits import MAX_PENDING_RECEIPTS, OFFER_BYTES
 from replication.protocol.ordering.mempool import MempoolFullError
-from replication.protocol.ordering.messages import (
-    OFFER_BYTES,
-    Heartbeat,
-    Message,
-    Proposed,
-    is_worth_parsing,
-    read_message,
-)
+from replication.protocol.ordering.messages import Heartbeat, Message, Proposed, is_worth_parsing, read_message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.ordering.replica import Committed, Replica, Restored, Send
 from replication.protocol.ordering.safety_rules import SafetyState
@@ -91,8 +85,6 @@ MAX_TICKS: Final = 4
 CONTACT_GRACE_HEARTBEATS: Final = 7
 """The number of heartbeat intervals by which a peer's heartbeat can be late before the peer counts as unreachable."""
 
-MAX_PENDING_RECEIPTS: Final = 64
-"""The maximum number of uncommitted receipts per executor at one node, which is as many as fit into a block."""
 
 MAX_BALLOTS_IN_FLIGHT: Final = 2
 """The number of uncommitted ballots with ordinary votes at which further votes are held for the next ballot (§8).

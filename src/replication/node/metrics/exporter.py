@@ -33,6 +33,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from replication._util.limits import MAX_BLOCK_LAG
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
 from replication._util.metrics import MetricDescription
 from replication._util.version import VERSION
@@ -484,9 +485,6 @@ MAX_CONNECTIONS: Final = 16
 
 CACHE_SECONDS: Final = 1.0
 """How long the rendered metrics are cached. Rendering costs as much CPU time as several votes."""
-
-MAX_BLOCK_LAG: Final = 50
-"""The lag in blocks above which a node is not ready. A busy cluster commits fewer blocks between two heartbeats."""
 
 
 def not_ready_reason(status: ClusterStatus) -> str | None:

@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from replication._util.codec import decode, encode
+from replication._util.limits import NODE_SUBMISSION_SECONDS
 from replication._util.tasks import ignore_error, keep, share
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision
@@ -36,9 +37,6 @@ from replication.protocol.ordering.application import CommandError
 from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.schema.permits import Permit, read_request, withdrawal_hash
 from replication.protocol.schema.records import Close, Disclosure, Proposal, Tally, TallyCause
-
-SUBMISSION_SECONDS: Final = 2.0
-"""The time for which an RPC waits for its turn and for a block, before it reports that the call has no proposal."""
 
 MAX_WAITING_CALLS: Final = 16
 """The number of one account's calls that can wait for their turn. The RPCs of further calls return at once.
@@ -134,7 +132,7 @@ class ApprovalService:
 
     async def _in_time(self, permit: Permit, work: Awaitable[ApprovalStatus]) -> ApprovalStatus:
         with suppress(TimeoutError):
-            async with asyncio.timeout(SUBMISSION_SECONDS):
+            async with asyncio.timeout(NODE_SUBMISSION_SECONDS):
                 return await work
         self._require_quorum()
         return await self._look_up(permit) or _unproposed("the call is waiting to be committed")

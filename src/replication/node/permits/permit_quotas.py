@@ -31,8 +31,11 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from replication._util.limits import MAX_EVALUATING_BYTES, MAX_EVALUATING_CALLS
 from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
+from replication.protocol.schema.permits import MAX_BATCH_BYTES
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -53,6 +56,13 @@ REQUEST_OVERHEAD_BYTES: Final = 1024
 
 ACCOUNT_OVERHEAD_BYTES: Final = 4096
 """The charge for an account with queued requests, which limits the accounts that the scheduler must compare."""
+
+assert MAX_REQUEST_BYTES < MAX_BATCH_BYTES < MAX_ACCOUNT_BYTES < MAX_ENFORCER_BYTES, (
+    "a message must fit a request, and an account's queue must fit a message and leave room for other accounts"
+)
+assert (
+    MAX_EVALUATING_BYTES + MAX_EVALUATING_CALLS * REQUEST_OVERHEAD_BYTES + ACCOUNT_OVERHEAD_BYTES < MAX_ACCOUNT_BYTES
+), "an account's queue must fit all the calls that its sidecar sends at once"
 
 ENFORCER_CPU_SHARE: Final = 0.5
 """The fraction of the node's time that one enforcement point's requests may take, from parsing to signing."""

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
 from replication._util.codec import MalformedError, decode, digest_of, encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH, parse_proposal_id
 from replication._util.tasks import share
 from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
+from replication.consensus.analysis import BLOC_THRESHOLD
 from replication.consensus.approval import APPROVER, PERMIT
-from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.errors import VerificationError
 from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
@@ -52,11 +52,12 @@ from replication.protocol.ledger.grants import grant_proposal
 from replication.protocol.ledger.quotas import from_reserve
 from replication.protocol.ledger.results import Outcome, Reason
 from replication.protocol.ledger.state import State
-from replication.protocol.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
+from replication.protocol.ledger.validate import check_device_statement, unknown_device
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.grants import GRANT, VALUE_FORM, value_in
 from replication.protocol.schema.records import (
+    MAX_DEVICE_REQUEST_LIFE_MS,
     STOP_PREFIX,
     AddDevice,
     Approval,
@@ -86,7 +87,6 @@ _Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | R
 SEARCH_SPAN: Final = 20_000
 """The number of proposals that one search scans, so that its cost does not grow with the audit log."""
 
-DEFAULT_BLOC_THRESHOLD: Final = 0.9
 EPOCH_PAGE_SIZE: Final = 100
 
 EXPORT_BLOCKS: Final = 4
@@ -509,9 +509,7 @@ class ClientService:
         """Return the groups of voters that vote alike."""
         voters = self._epoch.ids
         counts = await self._driver.read(lambda store: store.counts.agreement.copy())
-        return await self._computed(
-            lambda: responses.blocs(counts, voters, request.threshold or DEFAULT_BLOC_THRESHOLD)
-        )
+        return await self._computed(lambda: responses.blocs(counts, voters, request.threshold or BLOC_THRESHOLD))
 
     async def get_summary(self, _request: messages.GetSummaryRequest, _caller: Caller) -> messages.Summary:
         """Return the counts of voters, proposals and audit entries."""

@@ -33,11 +33,11 @@ from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
 from replication.node.runtime.caller import Caller, Context, caller_of
-from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
+from replication.node.runtime.peers import EXCHANGE_PATH, HEIGHT_BYTES, HEIGHT_KEY
 from replication.node.runtime.status import RequestRejectedError, RpcReason
 from replication.node.setup.voter_keys import VoterKeys
 from replication.node.storage.state_transfer import state_page
-from replication.protocol.ordering.messages import PROOF_BYTES
+from replication.protocol.ordering.limits import FETCH_BYTES, PROOF_BYTES
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:

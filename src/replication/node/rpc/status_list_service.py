@@ -18,6 +18,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Final
 
+from replication._util.limits import MAX_HEAD_WAIT_SECONDS
 from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import wait_at_most
@@ -25,8 +26,6 @@ from replication.node.runtime.driver import Driver, NodeStoppingError
 from replication.node.runtime.quotas import CALLER, Account
 from replication.node.storage.status_list_files import StatusListFiles
 from replication.protocol.verify.status_list import HEAD_FILE
-
-MAX_WAIT_SECONDS: Final = 30
 
 REQUESTS_PER_SECOND: Final = 100
 """The HTTP request rate limit per IP address. Connections beyond the limit are closed."""
@@ -56,7 +55,7 @@ class StatusListService:
         self._driver = driver
         self._files = StatusListFiles()
         self._address_limiter = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST)
-        self._total_limiter = RateLimiter(TOTAL_REQUESTS_PER_SECOND, TOTAL_REQUESTS_PER_SECOND, MAX_WAIT_SECONDS)
+        self._total_limiter = RateLimiter(TOTAL_REQUESTS_PER_SECOND, TOTAL_REQUESTS_PER_SECOND, MAX_HEAD_WAIT_SECONDS)
 
     async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
         """Return a file of the status list, or None if no file has that name.
@@ -74,7 +73,7 @@ class StatusListService:
             return raw
         if sha256(raw).hexdigest() != unless and (replica.certificate or replica.fresh):
             return raw
-        await wait_at_most(min(wait_seconds, MAX_WAIT_SECONDS), changed.wait())
+        await wait_at_most(min(wait_seconds, MAX_HEAD_WAIT_SECONDS), changed.wait())
         return await self.file(name)
 
     async def serve(self, listening_socket: socket.socket, max_connections: int) -> None:

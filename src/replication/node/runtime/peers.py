@@ -37,15 +37,10 @@ from replication.api.key_proofs import (
 from replication.errors import PeerError
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import verify
-from replication.protocol.ordering.messages import MESSAGES, PROOF_BYTES, Message
+from replication.protocol.ordering.limits import PEER_WRITE_BYTES, PROOF_BYTES
+from replication.protocol.ordering.messages import MESSAGES, Message
 from replication.protocol.schema.records import Block, Commit, QuorumCertificate
 from replication.v1 import peer_pb2
-
-MAX_BATCH_BYTES: Final = 1024 * 1024
-"""The size limit of one write to a peer, unless a single message is larger. Large writes delay later messages."""
-
-FETCH_BYTES: Final = 2 * 1024 * 1024
-"""The size limit of a page of blocks, unless a single block is larger."""
 
 FETCH_SECONDS: Final = 5.0
 """The deadline for fetching one page of blocks."""
@@ -438,7 +433,7 @@ class _PeerStream:
             if call.done():
                 raise asyncio.InvalidStateError("ended")
             if len(queue):
-                await call.write(queue.take(MAX_BATCH_BYTES))
+                await call.write(queue.take(PEER_WRITE_BYTES))
             else:
                 queue.filled.clear()  # The event was set by the end of a previous stream.
 

@@ -29,7 +29,7 @@ Responses have these maximum sizes:
 
 * A page of ListEntries, ListProposals, ListEpochs or GetHistory, and a message of ExportChain: `PAGE_BYTES`, unless a
   single item is larger (at most 256 KiB).
-* A page of FetchBlocks: `peers.FETCH_BYTES`, unless a single block is larger.
+* A page of FetchBlocks: `ordering.limits.FETCH_BYTES`, unless a single block is larger.
 * GetProposal and all writes: 64 KiB of evidence, plus 1.5 KiB per vote and receipt.
 * GetCertificate: twice the size of GetProposal, plus a quorum's signatures for each epoch.
 * Watch: one audit entry per message.
@@ -49,8 +49,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
     from replication.node.storage.database import Store
+from replication._util.limits import MAX_CLIENT_CALLS, MAX_EVIDENCE_BYTES
+from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS, MAX_FLEET_CONNECTIONS
 from replication._util.ratelimit import FairQueue, RateLimiter
 from replication.node.core.inbox import BURST_MS, CPU_SHARE, MAX_PAUSE_SECONDS, Inbox
+from replication.protocol.ordering.limits import MAX_PENDING_BYTES_PER_VOTER
+from replication.protocol.schema.epochs import MAX_VOTERS
 
 T = TypeVar("T")
 
@@ -72,32 +76,36 @@ class ConcurrencyQuota:
     per_voter: int
 
 
-CALLS: Final = ConcurrencyQuota(per_client=512, guaranteed=16, total=2048, per_voter=64)
+CALLS: Final = ConcurrencyQuota(per_client=MAX_CLIENT_CALLS, guaranteed=16, total=2048, per_voter=64)
 """The limits on concurrent calls.
 
-Each call holds a task and up to 128 KiB until its response is read. The local socket has the quota of one client.
+A call counts until its response is read. The local socket has the quota of one client.
 """
 
 ABANDONED_PER_SECOND: Final = 100
 """The rate at which a caller may abandon calls. Each costs the node up to a millisecond, and the caller almost nothing.
 """
 ABANDONED_BURST: Final = 1000
-"""The burst size for abandoned calls. It must exceed `CALLS.per_client`, because calls count until they complete."""
+"""The burst size for abandoned calls."""
+
+assert CALLS.per_client < ABANDONED_BURST, "a call counts as abandoned until it completes"
 
 STREAMS: Final = ConcurrencyQuota(per_client=8, guaranteed=2, total=128, per_voter=8)
 """The limits on concurrent response streams, such as watches and exports. Each stream buffers one or two messages."""
 
-PERMIT_STREAMS: Final = ConcurrencyQuota(per_client=128, guaranteed=8, total=2048, per_voter=0)
+PERMIT_STREAMS: Final = ConcurrencyQuota(per_client=128, guaranteed=8, total=MAX_CONNECTIONS, per_voter=0)
 """The limits on permit streams, of which each sidecar keeps one open. They count toward no other limit.
 
 One client's limit fits 100 replicas during a rolling update. A node raises the total to its connection limit, so
 that it exceeds the sidecars that can connect.
 """
 
+assert 5000 + MAX_VOTERS < LOW_WATERMARK * MAX_FLEET_CONNECTIONS, "eviction must leave room for 5,000 sidecars"
+
 MAX_CONCURRENT_RECEIVES: Final = 4
 """The number of requests that the node reads from one caller at a time. A request can be large and arrive slowly."""
 
-REQUEST_BYTES: Final = 256 * 1024
+REQUEST_BYTES: Final = 4 * MAX_EVIDENCE_BYTES
 """The maximum size of a request, which fits the largest evidence with escapes and whitespace.
 
 Parsing 4 MiB of JSON, gRPC's own limit, would block the event loop for seconds.
@@ -127,7 +135,7 @@ READ_BATCH_SIZE: Final = 32
 MAX_PENDING_WRITES: Final = 1024
 """The maximum number of pending writes per caller and kind. Writes outlive a canceled call, so `CALLS` is no limit."""
 
-MAX_PENDING_WRITE_BYTES: Final = 4 * 1024 * 1024
+MAX_PENDING_WRITE_BYTES: Final = MAX_PENDING_BYTES_PER_VOTER // 4
 """The maximum size of the pending writes per caller and kind.
 
 This is a quarter of a voter's share of the mempool (`protocol.ordering.limits`), so that one operator cannot fill that

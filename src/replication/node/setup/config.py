@@ -26,7 +26,7 @@ from typing import Any, Final
 from replication._util.addresses import split_address
 from replication._util.codec import from_builtins
 from replication._util.files import read_file, write_file
-from replication._util.limits import LOCAL_OPERATOR
+from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
 from replication.node.storage.archives import DEFAULT_DIRECTORY
@@ -141,7 +141,7 @@ class PermitSettings:
     def __post_init__(self) -> None:
         maximums = {
             "workers": 64,
-            "concurrency": 128,
+            "concurrency": MAX_EVALUATING_CALLS,
             "timeout_seconds": 400,
             "policy_cpu_percent": 6400,
             "commit_interval_seconds": ROOT_INTERVAL_SECONDS,

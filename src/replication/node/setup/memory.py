@@ -29,7 +29,7 @@ MIN_COPY_MIB: Final = 64
 SMALL_NODE_MIB: Final = 1024
 """The memory up to which a node has `MAX_CONNECTIONS`."""
 
-CONNECTIONS_PER_MIB: Final = 6
+CONNECTIONS_PER_MIB: Final = (MAX_FLEET_CONNECTIONS - MAX_CONNECTIONS) // (2048 - SMALL_NODE_MIB)
 """The connections that each further MiB adds, so that 2,048 MiB give `MAX_FLEET_CONNECTIONS`."""
 
 CONNECTION_BYTES: Final = 112 * 1024

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final, Literal
 
 from agent_consensus.formats.names import is_agent
-from replication._util.limits import MAX_TEXT
+from replication._util.limits import MAX_TEXT, MAX_THRESHOLD
 from replication._util.times import parse_duration_ms
 from replication._util.toml import reject_setting
 from replication.consensus.model import is_action
@@ -39,7 +39,6 @@ OTHER_WILDCARDS: Final = frozenset("?[|,^")
 They would be matched literally, so the table's rules would silently apply to no tool.
 """
 
-MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 MAX_AMOUNT: Final = 10**18
 MAX_LIMIT_WINDOW_DAYS: Final = 366

@@ -15,9 +15,8 @@ from msgspec import Raw
 from agent_consensus.formats.canonical import parse_canonical
 from agent_consensus.formats.names import AGENT_FORM, TARGET_FORM, is_agent, is_family, is_target
 from replication._util.codec import MalformedError, decode
-from replication._util.limits import MAX_EVIDENCE_BYTES
+from replication._util.limits import MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, VoteValue, is_action
 from replication.errors import CanonicalJSONError

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from replication._util.limits import DAY_MS
 from replication.protocol.ledger import quotas
-from replication.protocol.ledger.state import DAY_MS, State
+from replication.protocol.ledger.state import State
 
 QUIET_INTERVALS: Final = 24
 """The number of intervals between two checkpoints while little is written, up to a day in all.

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Protocol, get_args, get_origin, get_ty
 from msgspec import Struct
 
 from agent_consensus.formats.names import lineage
-from replication._util.limits import parse_proposal_id
+from replication._util.limits import DAY_MS, parse_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
 from replication.consensus.model import VOTE_VALUES, Decision, VoteValue
@@ -45,9 +45,8 @@ from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRul
 CLUSTER_ACTOR: Final = "cluster"
 """The actor ID of audit entries that no voter signed, such as tallies."""
 
-DAY_MS: Final = 24 * 3600 * 1000
 
-REMEMBERED_DAYS: Final = 8
+REMEMBERED_DAYS: Final = MAX_LIFETIME_MS // DAY_MS + 1
 """The number of full days with blocks for which the ledger remembers a finished proposal (§19).
 
 A call can be submitted for at most a week, so a forgotten call cannot be proposed again.

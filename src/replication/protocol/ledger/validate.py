@@ -35,6 +35,7 @@ from replication.protocol.ledger.state import FinishedProposal, OpenProposal, Pa
 from replication.protocol.ordering.application import Command
 from replication.protocol.schema.grants import GRANT
 from replication.protocol.schema.records import (
+    MAX_DEVICE_REQUEST_LIFE_MS,
     AddDevice,
     Approval,
     Batch,
@@ -69,8 +70,6 @@ MAX_PROPOSAL_AGE_MS: Final = 600_000
 MAX_PROPOSAL_AHEAD_MS: Final = 60_000
 """The maximum time by which a proposal's creation time may be ahead of the block time."""
 
-MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
-"""The maximum remaining lifetime of a device request. It keeps a wrong clock from creating a long-lived request."""
 
 EARLY_VOTE_LIFE_MS: Final = 5_000
 """The lifetime of an early vote, to which twice the maximum clock skew is added.

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from replication._util.codec import type_tag
 from replication.protocol.schema.records import (
+    MAX_ITEMS,
     Commit,
     Equivocation,
     InclusionProof,
@@ -26,7 +27,7 @@ from replication.protocol.schema.records import (
 _KEPT_PER_VOTER: Final = 192
 """The number of statements kept per voter: three kinds at the most recent heights, with room for several views."""
 
-_VOTES_PER_VOTER: Final = 1024
+_VOTES_PER_VOTER: Final = 4 * MAX_ITEMS
 """The number of votes kept per voter, which equals four full ballots."""
 
 

@@ -19,14 +19,11 @@ from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.limits import (
     MAX_BLOCK_BYTES,
     MAX_DEFERRED_PER_VOTER,
+    MAX_FRONT_COMMANDS,
+    MAX_FRONT_ITEMS,
     MAX_PENDING_BYTES_PER_VOTER,
     MAX_PENDING_PER_VOTER,
 )
-
-_FRONT_COMMANDS: Final = 64
-"""The maximum number of candidate commands per author, in addition to one batch."""
-_FRONT_ITEMS: Final = 1024
-"""The maximum number of items in one author's candidates. A correct voter sends fewer for one block."""
 
 _ANY_BLOCK: Final = ""
 """The dependency of a deferred command that refers to no proposal. Any committed block satisfies it."""
@@ -90,9 +87,9 @@ class _AuthorQueue:
         """Yield the author's candidates for the next block: the oldest batch, then the oldest other commands."""
         yield from islice(self.batches.values(), 1)
         items = 0
-        for command in islice(self.others.values(), _FRONT_COMMANDS):
+        for command in islice(self.others.values(), MAX_FRONT_COMMANDS):
             items += command.count
-            if items <= _FRONT_ITEMS:
+            if items <= MAX_FRONT_ITEMS:
                 yield command
 
 

@@ -18,7 +18,11 @@ from msgspec import DecodeError, Meta, Raw, Struct, json
 from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, cached, decode, digest_of, type_tag
 from replication.errors import PeerError
 from replication.protocol.ordering.application import Command
-from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
+from replication.protocol.ordering.limits import (
+    LARGEST_MESSAGE_BYTES,
+    OFFER_BYTES,
+    PROOF_BYTES,
+)
 from replication.protocol.schema.epochs import MAX_VOTERS, Epoch
 from replication.protocol.schema.records import (
     MAX_ITEMS,
@@ -233,16 +237,6 @@ Message = (
     | BlockRequest
     | Block
 )
-
-
-PROOF_BYTES: Final = 32 * 1024
-"""The size limit for a quorum certificate. A certificate of the largest supported cluster takes 11 KiB."""
-
-LARGEST_MESSAGE_BYTES: Final = MAX_BLOCK_BYTES + 2 * PROOF_BYTES
-"""The maximum size of any message: a full block with its certificates."""
-
-OFFER_BYTES: Final = MAX_COMMAND_BYTES + 1024
-"""The maximum size of a message without a block: the largest command, in an offer or an agenda."""
 
 
 class AllowedSender(Enum):

@@ -15,6 +15,7 @@ from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.names import MAX_PARTS, account_of
 from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from replication._util.codec import CanonicalStruct, Number
+from replication._util.limits import DAY_MS
 from replication.errors import CanonicalJSONError
 from replication.protocol.schema.secrets import mask_value
 
@@ -22,7 +23,7 @@ GRANT: Final = "grant"
 """The action of a proposal for a grant."""
 
 MAX_GRANT_DAYS: Final = 90
-MAX_GRANT_MS: Final = MAX_GRANT_DAYS * 24 * 3600 * 1000
+MAX_GRANT_MS: Final = MAX_GRANT_DAYS * DAY_MS
 """The longest time from the proposal of a grant to its end."""
 
 MAX_VALUE_BYTES: Final = 300

@@ -40,7 +40,7 @@ from replication._util.codec import (
     signing_input,
 )
 from replication._util.grouping import group_by_key
-from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
+from replication._util.limits import MAX_EVIDENCE_DEPTH
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.protocol.crypto.keys import Signer, verify
 from replication.protocol.crypto.merkle import Tree, root_from_path

@@ -60,7 +60,7 @@ MAX_ITEMS: Final = 256
 """The maximum number of votes in a ballot or proposals in a batch, which bounds the work per signature."""
 
 
-MAX_BATCH_PATH: Final = 8
+MAX_BATCH_PATH: Final = (MAX_ITEMS - 1).bit_length()
 """The maximum length of a Merkle path in a tree of `MAX_ITEMS` leaves."""
 
 MAX_REASON: Final = 200
@@ -79,7 +79,10 @@ MAX_EXCERPTS_BYTES: Final = 16 * 1024
 MAX_ATTACHMENTS: Final = 4096
 """The maximum number of disclosures attached to a block. More proposals with evidence would exceed the block size."""
 
-DEVICE_REQUEST_TTL_MS: Final = 600_000
+MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
+"""The maximum remaining lifetime of a device request. It keeps a wrong clock from creating a long-lived request."""
+
+DEVICE_REQUEST_TTL_MS: Final = MAX_DEVICE_REQUEST_LIFE_MS // 6
 """The lifetime that clients give a request to add or remove a device or to stop an agent, in milliseconds.
 
 Ten minutes leave time to read the confirmation page and to survive a short outage.

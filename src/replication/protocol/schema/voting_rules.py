@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from replication._util.limits import OLDEST_PROTOCOL_VERSION
+from replication._util.limits import DAY_MS, OLDEST_PROTOCOL_VERSION
 from replication._util.names import is_id
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, GOVERNANCE, PERMIT, ApprovalRules
 from replication.consensus.model import ProposalAction
@@ -32,7 +32,7 @@ MAX_ATTESTATION_INTERVAL_MS: Final = 10_000
 MAX_AUDIT_LOG_MIB: Final = 2**24
 MAX_EVIDENCE_DAYS: Final = 36_500
 
-MAX_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
+MAX_LIFETIME_MS: Final = 7 * DAY_MS
 """The longest time that a proposal can stay open: one week of block time, in milliseconds.
 
 Without this limit, proposals that get no votes would use up their proposer's quota forever.

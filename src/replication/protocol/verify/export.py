@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from replication._util.codec import Digest, Number, TaggedStruct
+from replication._util.limits import MAX_LINE_BYTES
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.schema.genesis import Genesis
@@ -31,8 +32,6 @@ from replication.protocol.verify.replay import AuditLogReplay
 
 T = TypeVar("T")
 
-MAX_LINE_BYTES: Final = 16 * 1024 * 1024
-"""The maximum size of one line of an export, enough for a block that ends about 20,000 proposals."""
 
 Observer = Callable[[Header, Sequence[Entry]], None]
 """A function that receives the last verified header, and the unverified entries that follow it, if any were read."""

@@ -12,6 +12,7 @@ from itertools import combinations, count
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from replication._util.limits import DAY_MS
 from replication.ui.html import moment
 
 PLOT_HEIGHT: Final = 140
@@ -21,7 +22,6 @@ MIN_SEGMENT_HEIGHT: Final = 4
 """The height in pixels of the smallest segment, so that one denial stays visible among a million allowed calls."""
 
 BAR_SHARE: Final = 0.78
-DAY_MS: Final = 86_400_000
 
 MIN_DISAGREEMENTS: Final = 3
 """The number of disagreements below which a difference between voters may be coincidence."""

@@ -13,12 +13,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from replication._util.limits import MAX_BLOCK_LAG
 from replication.admin.doctor.checks import Availability, Finding
 from replication.api.messages import ClusterStatus, PolicyInfo, VoterState
 from replication.consensus.rules import commit_quorum, max_byzantine_faults
-
-MAX_LAG_BLOCKS: Final = 50
-"""The number of blocks that a voter can be behind without counting as a fault. Nodes respond at different times."""
 
 MAX_REASON_CHARACTERS: Final = 300
 
@@ -178,7 +176,7 @@ class _Reports:
             return Condition.NOT_SIGNING, status.signing_disabled_reason[:MAX_REASON_CHARACTERS]
         if status and not status.can_progress:
             return Condition.ISOLATED, "The node is not in contact with a quorum of voters."
-        if lag > MAX_LAG_BLOCKS:
+        if lag > MAX_BLOCK_LAG:
             return Condition.LAGGING, ""
         return (Condition.ONLINE, "") if status else (Condition.INDIRECT, "")
 

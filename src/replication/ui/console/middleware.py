@@ -15,8 +15,10 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-MAX_BODY_BYTES: Final = 16 * 1024
-"""The maximum size of a request body. It fits a 1,024-character reason at 12 URL-encoded bytes per character."""
+from replication._util.limits import MAX_TEXT
+
+MAX_BODY_BYTES: Final = 16 * MAX_TEXT
+"""The maximum size of a request body. It fits the longest reason at 12 URL-encoded bytes per character."""
 
 HEADERS: Final = {
     # Same-origin resources only, and no inline scripts or styles.

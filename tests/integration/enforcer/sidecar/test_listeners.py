@@ -28,10 +28,10 @@ from tests.support.real_cluster import run_acp, until
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.names import is_agent
+from agent_consensus.protocol import MAX_BODY_BYTES
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common.main import ExitCode, main
 from replication.enforcer.sidecar.callers import ListenerSettings, authenticate
-from replication.enforcer.sidecar.server import MAX_BODY_BYTES
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 
 CALL = {"tool": "pay", "arguments": {}}

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
+from replication._util.limits import DAY_MS
 from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import verdict_keeper
 from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.node.setup.config import PermitSettings
 from replication.protocol.ledger.results import Outcome, Reason, refused
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -16,6 +16,7 @@ from tests.support.enforcer.permits import permit_for, request_for, signed
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.errors import StorageError, VerificationError
 from replication.node.permits.verdicts import verdict_log
 from replication.node.permits.verdicts.verdict_index import details_of
@@ -25,7 +26,6 @@ from replication.node.storage.proofs import root_proof
 from replication.node.storage.volume import MIN_VERDICT_LOG_BYTES
 from replication.protocol.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.protocol.ledger import results, validate
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.schema.permits import (
     MerkleStep,
     PermitVerdict,

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, prepare
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
+from replication._util.limits import DAY_MS
 from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.hosts.backups import BackupError, copy_archives
 from replication.api.messages import ArchiveGap, ArchiveHealth
@@ -29,7 +30,6 @@ from replication.node.storage.database import Store
 from replication.node.storage.volume import MIB
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.results import Reason
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.schema.epochs import RepairClock, UpdateRules
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export

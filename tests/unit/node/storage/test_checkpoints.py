@@ -18,7 +18,7 @@ from tests.support.protocol.checkpoints import archive_all, catch_up, installed,
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
-from replication._util.limits import LOCAL_OPERATOR, MAX_TEXT
+from replication._util.limits import DAY_MS, LOCAL_OPERATOR, MAX_TEXT
 from replication.errors import InvariantError, VerificationError
 from replication.node.runtime.log_keeper import download
 from replication.node.storage.checkpoints import prune
@@ -29,7 +29,7 @@ from replication.node.storage.state_transfer import PAGE_BYTES, Installer, adopt
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.governance import change_error
 from replication.protocol.ledger.results import Reason
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Add, Remove, RepairClock, UpdateRules
 from replication.protocol.verify.checkpoint import SnapshotPart

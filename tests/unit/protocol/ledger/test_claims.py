@@ -8,9 +8,10 @@ import pytest
 from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
+from replication._util.limits import DAY_MS
 from replication.node.storage.scrubber import scrub
 from replication.protocol.ledger.calls import claim_error
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS, EmptyHistory
+from replication.protocol.ledger.state import REMEMBERED_DAYS, EmptyHistory
 from replication.protocol.schema.records import Claim, Proposal
 from replication.verify import verify_export
 

@@ -15,13 +15,14 @@ from tests.support.protocol.status_lists import build_status_list_files, write_s
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.enforcer.gate import cache
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.collector import VerdictCollector
 from replication.errors import VerificationError
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.ledger.validate import REJOIN_INTERVAL_MS
 from replication.protocol.ordering.application import Body, Command, CommandError
 from replication.protocol.ordering.replica import Replica

@@ -13,6 +13,7 @@ from tests.support.protocol.checkpoints import archive_all, catch_up, installed
 from tests.support.protocol.ledger_builder import OPEN_ENDED, Forgery, LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
+from replication._util.limits import DAY_MS
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
 from replication.node.permits.grant_responses import grants_after
@@ -20,7 +21,7 @@ from replication.node.storage.scrubber import scrub
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.grant_table import MAX_GRANTS_PER_AGENT
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS, State
+from replication.protocol.ledger.state import REMEMBERED_DAYS, State
 from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import RepairClock
 from replication.protocol.schema.grants import MAX_GRANT_MS

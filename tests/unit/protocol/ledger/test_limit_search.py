@@ -17,11 +17,11 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.protocol.limits import charge, charge_command, review_of, signed_verdict
 
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
 from replication.protocol.ledger import totals
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.ordering.application import Body, CommandError
 from replication.protocol.schema.epochs import RepairClock, UpdateRules
 from replication.protocol.schema.permits import Permit

@@ -16,7 +16,7 @@ from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
 from acp_harness.simulation.signatures import FastKey
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
-from replication._util.limits import MAX_TEXT, format_proposal_id
+from replication._util.limits import MAX_LINE_BYTES, MAX_TEXT, format_proposal_id
 from replication.consensus.approval import ApprovalRules
 from replication.protocol.ledger import quotas, sizes
 from replication.protocol.schema.epochs import UpdateRules
@@ -24,7 +24,6 @@ from replication.protocol.schema.permits import Permit, PermitVerdict, SignedVer
 from replication.protocol.schema.records import MAX_ITEMS, NewView, Proposal, Revoke, VerdictRoot, Vote
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import MAX_ACTIVE_PROPOSALS, MAX_PENDING_CALLS
-from replication.protocol.verify.export import MAX_LINE_BYTES
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

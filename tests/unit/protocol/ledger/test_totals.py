@@ -27,6 +27,7 @@ from tests.support.protocol.limits import (
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
+from replication._util.limits import DAY_MS
 from replication.consensus.approval import ApprovalRules
 from replication.enforcer.permits.redemption import check_permit
 from replication.errors import VerificationError
@@ -34,7 +35,6 @@ from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_lines
 from replication.protocol.ledger import admission, execution, quotas, totals, validate
 from replication.protocol.ledger.results import TAKES_EFFECT
-from replication.protocol.ledger.state import DAY_MS
 from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import RepairClock, Replace, UpdateRules
 from replication.protocol.schema.permits import Permit, VerdictValue

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
+from replication._util.limits import DAY_MS, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
 from replication._util.logs import LimitedLog
 from replication._util.times import host_time_ms
 from replication.api import messages
@@ -41,7 +41,7 @@ from replication.node.storage.database import Store
 from replication.node.storage.proofs import root_proof
 from replication.node.storage.volume import MIB, Volume, delete_database
 from replication.protocol.ledger.results import Reason
-from replication.protocol.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.schema.call_details import CallDetails
 from replication.protocol.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue

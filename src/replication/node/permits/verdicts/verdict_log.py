@@ -47,6 +47,7 @@ from replication.node.permits.verdicts.verdict_index import (
 )
 from replication.node.storage.volume import file_bytes, is_damage, reporting_full_disk, sqlite_code
 from replication.protocol.crypto.merkle import Tree, leaf_hash, node_hash
+from replication.protocol.ledger.sizes import PAGE_BYTES
 from replication.protocol.schema.call_details import CallDetails
 from replication.protocol.schema.permits import MINUTE_MS, PROBES, MerkleStep, PermitVerdict
 from replication.protocol.schema.records import Excerpt
@@ -78,7 +79,6 @@ MAX_WAL_BYTES: Final = 32 * 2**20
 MAX_CHECKPOINT_BYTES: Final = 4 * 2**20
 """The size at which the write-ahead log moves into the database, but at most an eighth of the limit."""
 
-PAGE_BYTES: Final = 4096
 
 MINUTE_BYTES: Final = 128
 """The space for the counts of one minute."""
@@ -98,10 +98,8 @@ INSERT_ROWS: Final = 64
 SUBTREE_BYTES: Final = 1024
 """The space that a subtree is charged for its Merkle path, its names and its share of the segment's row."""
 
-RESERVED_NUMBERS: Final = 2**26
+RESERVED_NUMBERS: Final = 256 * MAX_SEGMENT_SIZE
 """How many verdict numbers a segment reserves on disk after the clock was set back, so that a restart reuses none.
-
-This is far more than `MAX_SEGMENT_SIZE`.
 """
 
 MIN_ESTIMATE_FULLNESS: Final = 0.01

@@ -16,6 +16,7 @@ from enum import Enum, auto
 from sys import getsizeof
 from typing import Final
 
+from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import Budget, InlineBudget, TooComplexError
 from replication.policy.checks.labels import Labeling, Labels, Path, covers
@@ -35,7 +36,6 @@ _PARSED_STEP_BYTES: Final = 64
 """The text that counts as one step if it is only parsed as JSON, or searched for secrets."""
 _MATCHED_STEP_CHARACTERS: Final = 256
 """The text that counts as one step if it is compared with a `known` pattern."""
-_MAX_TOOL_CHARACTERS: Final = 256
 
 _EMPTY_VALUES: Final = frozenset(digests_of(("null", "[]", "{}")))
 _TOOL_NAME: Final = re.compile(r"(?>(?:[_./:-]{0,3}+[A-Za-z0-9]{1,64}+){1,16})")
@@ -324,7 +324,7 @@ def reading_steps(entry: TranscriptEntry, labeling: Labeling) -> float:
     text = entry.text
     if entry.kind == EntryKind.RESULT:
         # Only the state can tell the tool of a result that has nothing but an ID.
-        if len(entry.tool) > _MAX_TOOL_CHARACTERS or (entry.call_id and not entry.tool):
+        if len(entry.tool) > MAX_TOOL_LENGTH or (entry.call_id and not entry.tool):
             return math.inf
         labels = labeling.labels_of(entry.tool) if entry.tool else Labels()
         if not labels.trusted and labels.trusted_fields and is_yaml(text):

@@ -18,11 +18,11 @@ from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.explanations import MAX_TEXT_BYTES, MAX_USER_MESSAGE_BYTES
 from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.records import ELLIPSIS, Passage, PassagePart
+from replication.protocol.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, Passage, PassagePart
 from replication.protocol.schema.secrets import mask_text, secrets_within
 
 MAX_PASSAGES: Final = 4
-MAX_PASSAGES_BYTES: Final = 4000
+MAX_PASSAGES_BYTES: Final = MAX_EXPLANATION_BYTES // 2
 """The total size of the passages of one call, which is half of an explanation."""
 
 MAX_SEARCH_STEPS: Final = 200_000
