@@ -34,7 +34,6 @@ T = TypeVar("T")
 O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
 """Linux's flag, which a Python that was built for an old C library lacks, such as conda's 3.11.0."""
 
-
 MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path that every system accepts as the address of a socket. Only Linux can reach a longer one."""
 
@@ -43,7 +42,6 @@ BACKLOG_RETRY_SECONDS: Final = 0.05
 
 MAX_IDLE_CONNECTIONS: Final = 0 if sys.platform == "win32" else 64
 """Windows keeps none, because asyncio ties a socket to a completion port there, and cannot do that twice."""
-
 
 _CHUNK_BYTES: Final = 2**16
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([2-5]\d\d) ")

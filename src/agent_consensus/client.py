@@ -61,7 +61,6 @@ T = TypeVar("T")
 FIRST_WAIT_SECONDS: Final = 0.1
 """How long a call waits for approvers before the client logs the proposal."""
 
-
 RECONNECT_SECONDS: Final = 0.5
 """The delay before a pending call is sent again to a sidecar that is down."""
 

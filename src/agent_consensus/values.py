@@ -36,7 +36,14 @@ import msgspec
 
 from agent_consensus.errors import InvalidToolCallError
 from agent_consensus.formats import tags
-from agent_consensus.formats.canonical import MAX_DEPTH, MAX_INTEGER, canonical_json, is_text, parse_canonical
+from agent_consensus.formats.canonical import (
+    MAX_DEPTH,
+    MAX_INTEGER,
+    canonical_json,
+    encode_sorted,
+    is_text,
+    parse_canonical,
+)
 from agent_consensus.formats.tools import MAX_ARGUMENT_BYTES, MAX_ARGUMENT_DEPTH
 from agent_consensus.formats.transcripts import without_surrogates
 
@@ -61,8 +68,6 @@ _ENCODED_DEPTH: Final = 4 * MAX_DEPTH + 4
 _NEEDS_FULL_ENCODER: Final = re.compile(rb'"\$|[\xf0-\xff]')
 """A pattern for what may be a reserved key, or a key that msgspec sorts differently than RFC 8785 does."""
 
-_encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
-
 
 class _UnsupportedError(Exception):
     """A value cannot be encoded. The message does not contain the value."""
@@ -78,7 +83,7 @@ def encode_arguments(arguments: Mapping[str, Any]) -> bytes:
     """
     if type(arguments) is dict and _is_plain(arguments, MAX_ARGUMENT_DEPTH):
         try:
-            raw = _encode_sorted(arguments)
+            raw = encode_sorted(arguments)
         except UnicodeEncodeError:
             return _Encoder().arguments(arguments)
         if len(raw) <= MAX_ARGUMENT_BYTES and not _NEEDS_FULL_ENCODER.search(raw):
@@ -592,7 +597,7 @@ def parse_json(raw: bytes, *, may_round: bool = False, text_keys: tuple[str, ...
         if b"\\u" in raw:
             for key in value.keys() & text_keys if isinstance(value, dict) and b"\\ud" in raw.lower() else ():
                 value[key] = json.loads(without_surrogates(json.dumps(value[key], ensure_ascii=False)))
-            _encode_sorted(value)  # Fails on a lone surrogate.
+            encode_sorted(value)  # Fails on a lone surrogate.
     except _UnsupportedError as error:
         problem = str(error)
     except UnicodeError:

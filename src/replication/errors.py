@@ -141,7 +141,7 @@ __all__ = [
     "VerificationError",
 ]
 
-_MAX_TIME_MS: Final = 253_402_300_799_999
+MAX_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999, which is the latest time that can be formatted."""
 
 _MAX_REPR_LENGTH: Final = 100
@@ -321,7 +321,7 @@ class UndecidedError(DeadlineExceededError, reason="UNDECIDED"):
 
     def __init__(self, proposal_id: str, ends_ms: int) -> None:
         """Create the error for a proposal whose voting ends at `ends_ms`, in milliseconds since the Unix epoch."""
-        deadline = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(min(ends_ms, _MAX_TIME_MS) / 1000))
+        deadline = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(min(ends_ms, MAX_TIME_MS) / 1000))
         super().__init__(
             f"{proposal_id} is not decided yet. Voting is open until {deadline} UTC. "
             f"Check its status with: acp show {proposal_id}",

@@ -15,7 +15,8 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_pr
 
 from acp_harness.bench import measure
 from replication._util.limits import LOCAL_OPERATOR
-from replication.admin.enrollment.provision import DEFAULT_RULES, configure
+from replication.admin.enrollment.enroll import DEFAULT_RULES
+from replication.admin.enrollment.provision import configure
 from replication.api.client import Client, ClientConfig, call_id
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.consensus.approval import ActionRules, ApprovalRules

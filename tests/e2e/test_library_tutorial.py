@@ -13,7 +13,7 @@ import pytest
 from tests.docs.pages import DOCS, code_blocks
 from tests.e2e.conftest import MakeCluster
 
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.api.client import ClusterSession, connect
 from replication.consensus import ConsensusConfig, ConsensusProtocol
 

@@ -14,7 +14,7 @@ from tests.support.real_cluster import Cluster, until
 
 from replication._util.addresses import split_address
 from replication.admin.doctor.checks import STALLED_VOTE_MS
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import ReplicationError
 from replication.node.setup.config import read_config
 

@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError, ReviewExpiredError
 from replication.policy.settings import PolicyKind, PolicySettings

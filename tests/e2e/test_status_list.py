@@ -23,7 +23,8 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.admin.enrollment.provision import DEFAULT_RULES, configure
+from replication.admin.enrollment.enroll import DEFAULT_RULES
+from replication.admin.enrollment.provision import configure
 from replication.admin.local.local_cluster import ACP
 from replication.enforcer.gate.gate import Gate
 from replication.node.setup.config import StatusListSettings, read_config

@@ -25,7 +25,8 @@ from tests.support.protocol.certificates import issue
 
 from agent_consensus import PermitClient
 from replication._util.listener import is_listening
-from replication.admin.enrollment.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
+from replication.admin.enrollment.enroll import DEFAULT_RULES
+from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
 from replication.admin.local import local_cluster
 from replication.admin.local.local_cluster import LocalCluster
 from replication.api.client import (

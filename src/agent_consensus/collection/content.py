@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from agent_consensus.formats.messages import entries_of_tool
+from agent_consensus.formats.messages import TEXT_PARTS, entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 
 TRUSTED_KINDS: Final = frozenset({EntryKind.USER, EntryKind.SYSTEM})
@@ -15,7 +15,6 @@ TRUSTED_KINDS: Final = frozenset({EntryKind.USER, EntryKind.SYSTEM})
 ROLES: Final = {"user": EntryKind.USER, "system": EntryKind.SYSTEM, "developer": EntryKind.SYSTEM}
 """The kind of entry for each role that the user or the operator writes."""
 
-_TEXT_BLOCKS: Final = frozenset({"text", "input_text", "output_text"})
 _RECORD_BLOCKS: Final = frozenset({"json", None})
 _DATA_BLOCKS: Final = _RECORD_BLOCKS | {"resource_link", "search_result", "text-plain", "tool_reference"}
 """The types of content blocks that the model reads as data. A block without a type can also hold a file."""
@@ -85,7 +84,7 @@ def content_entries(kind: EntryKind, content: object, tool: str = "", call_id: s
         block_type = block.get("type") if isinstance(block, dict) else None
         if isinstance(block, str):
             texts.append(as_text(block))
-        elif block_type in _TEXT_BLOCKS:
+        elif block_type in TEXT_PARTS:
             texts.append(as_text(block["text"]))
         elif (data := _data_in(block)) is not None:
             entry = TranscriptEntry(EntryKind.RESULT, data, tool, call_id)

@@ -40,7 +40,7 @@ _FIRST_BYTE_BEYOND_FFFF: Final = 0xF0
 RFC 8785 sorts keys by UTF-16 code units and msgspec by code points. The two orders agree up to U+FFFF.
 """
 
-_encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
+encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 def canonical_json(value: object, max_depth: int = MAX_DEPTH) -> bytes:
@@ -53,7 +53,7 @@ def canonical_json(value: object, max_depth: int = MAX_DEPTH) -> bytes:
     """
     try:
         if _is_plain(value if isinstance(value, _CONTAINERS) else (value,), max_depth):
-            encoded = _encode_sorted(value)
+            encoded = encode_sorted(value)
             if encoded.isascii() or max(encoded) < _FIRST_BYTE_BEYOND_FFFF:
                 return encoded
         return rfc8785.dumps(value)  # type: ignore[arg-type]  # checks the type itself, at run time

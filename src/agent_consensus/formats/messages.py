@@ -29,7 +29,7 @@ _KINDS: Final = {
     "tool": EntryKind.RESULT,
     "function": EntryKind.RESULT,
 }
-_TEXT_PARTS: Final = frozenset({"text", "input_text", "output_text"})
+TEXT_PARTS: Final = frozenset({"text", "input_text", "output_text"})
 _PROSE_PARTS: Final = frozenset({"refusal", "reasoning", "thinking", "redacted_thinking"})
 """The types of content parts, other than text, that the model writes itself."""
 _GAP_PART: Final = "gap"
@@ -182,7 +182,7 @@ def _split_content(content: object, omitted: frozenset[str] = frozenset()) -> tu
     for item in as_list(content, "content that is not a string"):
         part = {"type": "text", "text": item} if isinstance(item, str) else _as_mapping(item, "a content part")
         kind = _text(part, "type")
-        if kind in _TEXT_PARTS and isinstance(part.get("text"), str):
+        if kind in TEXT_PARTS and isinstance(part.get("text"), str):
             texts.append(part["text"])
         elif kind == _GAP_PART:
             gaps.append(_text(part, "text"))

@@ -25,7 +25,6 @@ cluster's `ClusterRules.protocol_version` has been raised too.
 OLDEST_PROTOCOL_VERSION: Final = 2
 """The oldest version that this release can read. Clusters of release 0.3 and earlier have version 1."""
 
-
 LOCAL_OPERATOR: Final = "local-operator"
 """The name that the audit log records for a caller on the local socket. No pin or TLS certificate may use it."""
 

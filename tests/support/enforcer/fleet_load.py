@@ -38,7 +38,8 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import Transcript, record
 from replication._util.codec import encode
 from replication._util.files import write_private
-from replication.admin.enrollment.provision import DEFAULT_RULES, configure
+from replication.admin.enrollment.enroll import DEFAULT_RULES
+from replication.admin.enrollment.provision import configure
 from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.api.client import AsyncClient
 from replication.policy.settings import PolicyKind, PolicySettings

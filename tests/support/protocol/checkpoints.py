@@ -12,7 +12,7 @@ from tests.support.real_cluster import Cluster, until
 
 from acp_harness.faults.testbed.cluster import FILLER_TARGET, archives_of
 from acp_harness.simulation.signatures import FastKey
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import RemoteError
 from replication.node.storage.archives import Archive
 from replication.node.storage.checkpoints import build, prune

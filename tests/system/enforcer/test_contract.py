@@ -19,7 +19,7 @@ from agent_consensus import PendingCall, PermitClient
 from replication import Client
 from replication._util.codec import encode
 from replication._util.times import parse_duration_ms
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.consensus.approval import ApprovalRules
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.grants import Grant, value_text

@@ -17,7 +17,7 @@ from tests.support.real_cluster import Cluster, run_acp, until
 
 from acp_harness.bugs import Edit, inject
 from agent_consensus.results import AgentStatus
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.admin.local.local_cluster import ACP
 from replication.enforcer.gate.gate import Gate
 from replication.errors import PermitDeniedError, PermitPendingError, PermitUnavailableError, RemoteError

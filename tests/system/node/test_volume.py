@@ -15,7 +15,7 @@ from tests.support.node.permit_streams import stream_to
 from tests.support.node.volumes import cluster_on_small_volumes, fill
 from tests.support.real_cluster import Cluster, until
 
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.cli.common.main import ExitCode
 from replication.node.permits.verdicts.verdict_search import VerdictQuery, search
 from replication.node.storage.volume import MIB, headroom_bytes

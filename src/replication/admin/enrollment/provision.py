@@ -53,8 +53,6 @@ from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 
-__all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
-
 _APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
 _FUNCTION = re.compile(r"[\w.]+:\w+")
 

@@ -38,7 +38,6 @@ from replication.protocol.verify.genesis_file import load_genesis
 CLIENT_NAME: Final = "issuer"
 """The name under which the issuer proposes changes. No token can grant it."""
 
-
 EXPIRY_WARNING: Final = dt.timedelta(days=90)
 """The time before the intermediate CA expires from which the issuer warns."""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from agent_consensus._discovery import SOCKET_FILE
 from replication.admin.local.local_cluster import running_pid
 from replication.api.local_socket import SOCKET_PATH
-from replication.enforcer.sandbox.planning.layout import Protected
+from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.errors import OperatorError
 from replication.node.setup.config import input_files, read_config
 from replication.policy.engine import PolicyError

@@ -18,7 +18,7 @@ from replication._util.codec import MalformedError, decode_pretty, from_builtins
 from replication._util.files import read_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.toml import parse_toml
-from replication.admin.enrollment.provision import DEFAULT_RULES
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import CallerError, OperatorError
 from replication.protocol.schema.recovery import Predecessor, Recovery
 from replication.protocol.schema.voting_rules import ClusterRules

@@ -128,10 +128,10 @@ def _entry_row(entry: EntryInfo, membership: Membership | None) -> tuple[object,
     return entry.sequence, time, entry.event_type, entry.proposal_id, actor, summarize_entry(read_entry(entry))
 
 
-def iter_entries(client: Client, start: int = 0, kind: str = "", node: str | None = None) -> Iterator[EntryInfo]:
+def iter_entries(client: Client, start: int = 0, kind: str = "") -> Iterator[EntryInfo]:
     """Yield audit entries starting at sequence number `start`, optionally filtered by event type."""
     while True:
-        page = client.audit_entries(start, MAX_PAGE_SIZE, event_type=kind, node=node)
+        page = client.audit_entries(start, MAX_PAGE_SIZE, event_type=kind)
         yield from page.items
         if not page.items or page.items[-1].sequence + 1 >= page.audit_size:
             return

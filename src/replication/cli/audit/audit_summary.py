@@ -62,7 +62,6 @@ PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open"
 MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
 """The maximum number of current and former voters in a report. Comparing their votes costs O(n²)."""
 
-
 BLOC_PROPOSALS: Final = 10
 """The minimum number of shared proposals for a voting bloc. With fewer proposals, agreement may be coincidence."""
 

@@ -39,7 +39,6 @@ NODE_LOCAL_FIELDS = {
 }
 """The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
 
-
 MAX_PROBLEMS = 8
 """The number of the doctor's findings that the text shows."""
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from replication.api.client import AsyncClient
 
-
 REQUEST_SECONDS: Final = 10
 """The time limit of a request, in addition to any long-polling delay. It covers the whole response."""
 

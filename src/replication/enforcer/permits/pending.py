@@ -37,7 +37,6 @@ RECHECK_SECONDS: Final = 1.0
 LONG_POLL_SECONDS: Final = 10.0
 """The time for which the voters may hold one request for a decision."""
 
-
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
 

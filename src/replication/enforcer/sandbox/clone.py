@@ -23,9 +23,10 @@ from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.enforcer.sandbox.bubblewrap import Invocation, explain_failure, invocation
 from replication.enforcer.sandbox.planning import git
-from replication.enforcer.sandbox.planning.layout import Layout, Protected, plan
+from replication.enforcer.sandbox.planning.layout import Layout, plan
 from replication.enforcer.sandbox.planning.openings import Openings
 from replication.enforcer.sandbox.planning.paths import PYTHON, trusted_search_path
+from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.enforcer.sandbox.planning.safeguards import PRIVATE_NAME, Safeguards
 from replication.errors import OperatorError, UsageError
 

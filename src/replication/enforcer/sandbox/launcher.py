@@ -22,7 +22,7 @@ from replication.enforcer.sandbox.bubblewrap import SandboxUnavailableError, exp
 from replication.enforcer.sandbox.clone import Clone
 from replication.enforcer.sandbox.planning.environment import HOME
 from replication.enforcer.sandbox.planning.git import git_directories
-from replication.enforcer.sandbox.planning.layout import Layout, Protected, plan
+from replication.enforcer.sandbox.planning.layout import Layout, plan
 from replication.enforcer.sandbox.planning.openings import (
     IF_SAVED,
     Openings,
@@ -33,6 +33,7 @@ from replication.enforcer.sandbox.planning.openings import (
     using_home,
 )
 from replication.enforcer.sandbox.planning.paths import is_inside
+from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.enforcer.sandbox.planning.safeguards import Safeguards
 from replication.enforcer.sandbox.presets import Preset, preset_for
 from replication.enforcer.sandbox.session import Sandbox

@@ -16,7 +16,6 @@ from replication._util.limits import MAX_EVALUATING_BYTES, MAX_EVALUATING_CALLS
 
 T = TypeVar("T")
 
-
 DEFAULT_OPEN_REQUESTS: Final = 1024
 """The default quota of one account's unanswered requests, including those that wait for approvers."""
 

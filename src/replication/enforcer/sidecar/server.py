@@ -40,7 +40,6 @@ so it would leave gigabytes of refused bodies in memory.
 SPARE_CONNECTIONS: Final = 256
 """The connections that an account may have beyond its quota of open requests, which stay idle or receive a refusal."""
 
-
 SWITCH_SECONDS: Final = 0.001
 """The time for which a thread that parses a large body can delay the event loop after each of its system calls."""
 

@@ -23,7 +23,6 @@ from replication._util.ratelimit import fair_shares
 STORAGE_PREFIX: Final = "counted "
 """The start of the storage key of each counted call."""
 
-
 DEFAULT_MAX_CALLS: Final = 8192
 """The default maximum number of counted calls. A running node derives its maximum from `memory_mib` instead."""
 

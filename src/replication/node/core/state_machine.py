@@ -85,7 +85,6 @@ MAX_TICKS: Final = 4
 CONTACT_GRACE_HEARTBEATS: Final = 7
 """The number of heartbeat intervals by which a peer's heartbeat can be late before the peer counts as unreachable."""
 
-
 MAX_BALLOTS_IN_FLIGHT: Final = 2
 """The number of uncommitted ballots with ordinary votes at which further votes are held for the next ballot (§8).
 

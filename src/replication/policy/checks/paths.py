@@ -12,6 +12,7 @@ from functools import lru_cache
 from itertools import product
 from typing import Final
 
+from replication._util.grouping import group_by_key
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
 
@@ -317,9 +318,7 @@ class SensitivePaths:
             for text in expand_braces(group) or ()
         ]
         patterns += [pattern for path in protected if normalize(path) for pattern in _protected_patterns(path)]
-        self._by_name: dict[str, list[_Pattern]] = {}
-        for pattern in patterns:
-            self._by_name.setdefault(pattern.parts[pattern.key], []).append(pattern)
+        self._by_name = group_by_key((pattern.parts[pattern.key], pattern) for pattern in patterns)
         self._directory_names = {pattern.parts[pattern.key] for pattern in patterns if len(pattern.parts) > 1}
         self._wildcard_names = [name for name in self._by_name if _WILDCARD.search(name)]
         self._any_wildcard_name = re.compile("|".join(map(translate, self._wildcard_names)))

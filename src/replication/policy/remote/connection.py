@@ -10,7 +10,6 @@ import json
 import ssl
 from base64 import b64encode
 from collections.abc import Collection, Mapping
-from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, TypeVar
@@ -18,13 +17,13 @@ from typing import Final, TypeVar
 import httpx2
 import msgspec
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from replication._util.codec import unique_keys
 from replication._util.files import read_file
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.policy.engine import PolicyError
 from replication.policy.remote.settings import PIN_PREFIX, HttpSettings
+from replication.protocol.crypto.pki import public_key_digest
 
 T = TypeVar("T")
 
@@ -41,8 +40,7 @@ class ServerError(Exception):
 
 def pin_of(certificate: x509.Certificate) -> str:
     """Return the pin of a TLS certificate's public key: the digest of its SubjectPublicKeyInfo (RFC 7469)."""
-    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return PIN_PREFIX + b64encode(sha256(key).digest()).decode()
+    return PIN_PREFIX + b64encode(bytes.fromhex(public_key_digest(certificate.public_key()))).decode()
 
 
 def _read_token(path: Path) -> str:

@@ -45,7 +45,6 @@ from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRul
 CLUSTER_ACTOR: Final = "cluster"
 """The actor ID of audit entries that no voter signed, such as tallies."""
 
-
 REMEMBERED_DAYS: Final = MAX_LIFETIME_MS // DAY_MS + 1
 """The number of full days with blocks for which the ledger remembers a finished proposal (§19).
 
@@ -511,11 +510,7 @@ class State:
 
     def draft(self, time_ms: int) -> State:
         """Return a copy of the state that the next block can modify with `apply_entry`."""
-        draft = copy(self)
-        draft.height = self.height + 1
-        draft.time_ms = time_ms
-        draft.days = self._days_at(time_ms)
-        draft.grants = self.grants.at(time_ms)
+        draft = self.at(time_ms)
         for name in _COPIED_FIELDS:
             setattr(draft, name, copy(getattr(self, name)))
         if time_ms // 1000 != self.time_ms // 1000:  # A busy cluster has many blocks in a second.

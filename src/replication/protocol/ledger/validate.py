@@ -70,7 +70,6 @@ MAX_PROPOSAL_AGE_MS: Final = 600_000
 MAX_PROPOSAL_AHEAD_MS: Final = 60_000
 """The maximum time by which a proposal's creation time may be ahead of the block time."""
 
-
 EARLY_VOTE_LIFE_MS: Final = 5_000
 """The lifetime of an early vote, to which twice the maximum clock skew is added.
 

@@ -44,7 +44,7 @@ The pattern is narrow, because an agent can put any text into a name, and the au
 """
 
 _Argument = Annotated[str, Meta(pattern=_ARGUMENT_PATTERN)]
-_Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
+Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
 _FixedParts = Annotated[int, Meta(ge=1, le=MAX_PARTS)]
 
 GrantNumbers = Annotated[tuple[Number, ...], Meta(max_length=MAX_GRANTS_PER_CALL)]
@@ -60,7 +60,7 @@ class GrantScope(CanonicalStruct, frozen=True):
     The evidence is `{"value": VALUE}`. `Grant` describes the fields.
     """
 
-    tool: _Tool
+    tool: Tool
     argument: _Argument
     ends_ms: Number
     fixed_parts: _FixedParts = 1
@@ -79,7 +79,7 @@ class Grant(CanonicalStruct, frozen=True):
     """
 
     agent: Annotated[str, Meta(max_length=256)]
-    tool: _Tool
+    tool: Tool
     argument: _Argument
     value: Annotated[str, Meta(max_length=MAX_VALUE_BYTES)]
     ends_ms: Number = 0

@@ -46,7 +46,7 @@ from replication.protocol.crypto.keys import Signer, verify
 from replication.protocol.crypto.merkle import Tree, root_from_path
 from replication.protocol.schema.call_details import MAX_LOGGED_BYTES, CallDetails, ConversationId, shorten_arguments
 from replication.protocol.schema.epochs import MAX_VOTERS
-from replication.protocol.schema.grants import GrantNumbers
+from replication.protocol.schema.grants import GrantNumbers, Tool
 from replication.protocol.schema.records import (
     MAX_BATCH_PATH,
     MAX_EXCERPTS_BYTES,
@@ -67,7 +67,6 @@ from replication.protocol.schema.records import (
     Proposal,
     ReviewKey,
     Signature,
-    Tool,
     TranscriptHead,
     VerdictCode,
     WithdrawalHash,

@@ -32,7 +32,6 @@ from msgspec import Meta, Raw
 from msgspec.structs import force_setattr
 
 from agent_consensus.formats.names import MAX_PARTS
-from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
@@ -53,7 +52,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.protocol.crypto.keys import Signer, verify
 from replication.protocol.crypto.merkle import Tree, leaf_hash, root_from_path
 from replication.protocol.schema.epochs import MAX_VOTERS, Checkpoint, read_checkpoint
-from replication.protocol.schema.grants import Grant, Grantable, GrantNumbers, GrantScope
+from replication.protocol.schema.grants import Grant, Grantable, GrantNumbers, GrantScope, Tool
 from replication.protocol.schema.restrictions import Restriction
 
 MAX_ITEMS: Final = 256
@@ -104,7 +103,6 @@ Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Salt = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
 TranscriptHead = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 WithdrawalHash = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 ReviewKey = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
-from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
 from replication.api.messages import GrantInfo, GrantOffer
-from replication.errors import UsageError
+from replication.errors import MAX_TIME_MS, UsageError
 from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
 from replication.protocol.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_name, render_value
-
-_LAST_MS: Final = 253_402_300_799_000
-"""The end of the year 9999. A faulty node can report a later time, which Python cannot format."""
 
 
 def grant_effect(tool: str) -> str:
@@ -43,7 +39,8 @@ def grant_scope(grant: Grant, *, chat: bool = False) -> Escaped:
 
 def format_end(ends_ms: int) -> str:
     """Format the end of a grant, such as "2026-01-31 14:00 UTC"."""
-    return f"{datetime.fromtimestamp(min(ends_ms, _LAST_MS) // 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    # A faulty node can report a time that Python cannot format.
+    return f"{datetime.fromtimestamp(min(ends_ms, MAX_TIME_MS) // 1000, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def parse_end(text: str, now_ms: int) -> int:

@@ -22,7 +22,7 @@ from replication.enforcer.sandbox.bubblewrap import (
     invocation,
 )
 from replication.enforcer.sandbox.planning import safeguards
-from replication.enforcer.sandbox.planning.layout import Layout, Protected, plan
+from replication.enforcer.sandbox.planning.layout import Layout, plan
 from replication.enforcer.sandbox.planning.openings import (
     Openings,
     ever_writable,
@@ -32,6 +32,7 @@ from replication.enforcer.sandbox.planning.openings import (
     state_directory,
 )
 from replication.enforcer.sandbox.planning.paths import Route, is_inside
+from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.enforcer.sandbox.planning.self_test import failures
 from replication.enforcer.sandbox.presets import preset_for
 from replication.errors import OperatorError, UsageError

@@ -24,8 +24,6 @@ from replication.enforcer.sandbox.planning.self_test import Expectations, expect
 from replication.enforcer.sandbox.planning.toolchains import find_toolchains
 from replication.errors import UsageError
 
-__all__ = ["TEMPORARY", "Layout", "Protected", "plan"]
-
 TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108
 """The directories that are empty at each start."""
 

@@ -79,7 +79,6 @@ MAX_WAL_BYTES: Final = 32 * 2**20
 MAX_CHECKPOINT_BYTES: Final = 4 * 2**20
 """The size at which the write-ahead log moves into the database, but at most an eighth of the limit."""
 
-
 MINUTE_BYTES: Final = 128
 """The space for the counts of one minute."""
 
