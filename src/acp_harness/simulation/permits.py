@@ -20,7 +20,7 @@ from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
-from replication.enforcer.permits.collector import PendingCalls, VerdictCollector
+from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.errors import PeerError, VerificationError
 from replication.node.core import Core, NotSigningError
 from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
@@ -62,7 +62,7 @@ class SimulatedEnforcer:
         self._world = world
         self._cluster = world.genesis.cluster
         self._rng = random.Random(f"enforcer/{world.scenario.seed}")
-        self._calls = PendingCalls(self._cluster)
+        self._calls = OpenRequests(self._cluster)
         self._numbers = count()
         self._evaluators: dict[tuple[str, int], PermitEvaluator] = {}
         self._running: set[str] = set()

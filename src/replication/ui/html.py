@@ -18,7 +18,7 @@ from agent_consensus.formats.escape import concat, printable
 from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.ui.text.calls import Call, approval_extent, render_agent, render_caller, render_restriction
+from replication.ui.text.calls import ProposedCall, approval_extent, render_agent, render_caller, render_restriction
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import label, tone, word_for
 
@@ -142,12 +142,12 @@ def scope_note(action: str, target: str, seen: int) -> Markup:
     return Markup(f'<p class="faint">{sentence}</p>')
 
 
-def call_text(call: Call) -> Markup:
+def call_text(call: ProposedCall) -> Markup:
     """Render a tool call in full, in a fixed-width font that keeps every space."""
     return Markup(f'<div class="call">{join(Markup("<div>{}</div>").format(text(line)) for line in call.lines)}</div>')
 
 
-def call_details(call: Call) -> Markup:
+def call_details(call: ProposedCall) -> Markup:
     """Render the facts about a tool call other than its tool and arguments."""
     row = Markup('<dt>{}</dt><dd class="call">{}</dd>')
     rows = join(row.format(label, text(value)) for label, value in call.fields.items())

@@ -18,7 +18,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision
 from replication.enforcer.permits.objections import OBJECTIONS
 from replication.protocol.schema.genesis import Genesis
-from replication.ui.activity.calls import Call, Outcome, VoterVerdict
+from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import Gap, Record
 from replication.ui.text.calls import approval_extent, render_agent, render_call, render_caller
@@ -110,11 +110,11 @@ class _Result(NamedTuple):
 
 
 _CALL_RESULTS: Final = {
-    Outcome.ALLOWED: _Result(_Action.ALLOWED, _Disposition.ALLOWED, _Status.SUCCESS),
-    Outcome.DENIED: _Result(_Action.DENIED, _Disposition.BLOCKED, _Status.FAILURE, _Severity.MEDIUM),
-    Outcome.REVIEW: _Result(_Action.MODIFIED, _Disposition.DELAYED, _Status.PENDING, _Severity.LOW),
-    Outcome.ERROR: _Result(_Action.DENIED, _Disposition.ERROR, _Status.FAILURE, _Severity.LOW),
-    Outcome.UNKNOWN: _Result(_Action.UNKNOWN, _Disposition.UNKNOWN, _Status.UNKNOWN),
+    CallOutcome.ALLOWED: _Result(_Action.ALLOWED, _Disposition.ALLOWED, _Status.SUCCESS),
+    CallOutcome.DENIED: _Result(_Action.DENIED, _Disposition.BLOCKED, _Status.FAILURE, _Severity.MEDIUM),
+    CallOutcome.REVIEW: _Result(_Action.MODIFIED, _Disposition.DELAYED, _Status.PENDING, _Severity.LOW),
+    CallOutcome.ERROR: _Result(_Action.DENIED, _Disposition.ERROR, _Status.FAILURE, _Severity.LOW),
+    CallOutcome.UNKNOWN: _Result(_Action.UNKNOWN, _Disposition.UNKNOWN, _Status.UNKNOWN),
 }
 _SHADOW_LOGGED: Final = _Result(_Action.OBSERVED, _Disposition.LOGGED, _Status.SUCCESS)
 _SHADOW_DETECTED: Final = _Result(_Action.OBSERVED, _Disposition.DETECTED, _Status.SUCCESS, _Severity.LOW)
@@ -144,7 +144,7 @@ _ENTITY_ACTIVITIES: Final = {
 
 def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
     """Return the OCSF event for a record of the decision log of the cluster `genesis`."""
-    if isinstance(record, Call):
+    if isinstance(record, LoggedCall):
         event = _call_event(record, genesis)
     elif isinstance(record, Gap | range):
         event = _gap_event(record, genesis, now_ms)
@@ -154,7 +154,7 @@ def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
     return event
 
 
-def _call_event(call: Call, genesis: Genesis) -> Event:
+def _call_event(call: LoggedCall, genesis: Genesis) -> Event:
     # The approvers' decision is a separate event, so this event is the same before and after that decision.
     outcome = call.outcome.by_voters
     identity = call.subject, call.agent, call.is_confirmed, outcome.value
@@ -176,9 +176,9 @@ def _call_event(call: Call, genesis: Genesis) -> Event:
     }
 
 
-def _call_result(call: Call, outcome: Outcome) -> _Result:
-    if call.is_shadow and outcome is not Outcome.UNKNOWN:
-        return _SHADOW_DETECTED if outcome in (Outcome.DENIED, Outcome.REVIEW) else _SHADOW_LOGGED
+def _call_result(call: LoggedCall, outcome: CallOutcome) -> _Result:
+    if call.is_shadow and outcome is not CallOutcome.UNKNOWN:
+        return _SHADOW_DETECTED if outcome in (CallOutcome.DENIED, CallOutcome.REVIEW) else _SHADOW_LOGGED
     result = _CALL_RESULTS[outcome]
     return result._replace(severity=_Severity.LOW) if call.outvoted else result
 

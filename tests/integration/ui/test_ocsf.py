@@ -21,7 +21,7 @@ from replication.protocol.schema.records import (
     TallyCause,
 )
 from replication.protocol.schema.restrictions import Restriction
-from replication.ui.activity.calls import Call, Outcome, VoterVerdict
+from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import Gap, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
@@ -38,7 +38,7 @@ VERDICTS = (
     ),
     VoterVerdict("node-2", VerdictValue.ERROR, "clock_skew: check the clocks"),
 )
-CALL = Call(REQUEST, 1_800_000_000_000, "enforcer", "crew/a", "send", Outcome.DENIED, VERDICTS)
+CALL = LoggedCall(REQUEST, 1_800_000_000_000, "enforcer", "crew/a", "send", CallOutcome.DENIED, VERDICTS)
 ACTIONS = ("quarantine", "terminate", "restrict", "release", "governance", "permit", "escalate")
 
 
@@ -79,10 +79,14 @@ def decision(action: str, result: str = "approved") -> VerifiedDecision:
 
 def test_every_kind_of_event_matches_the_schema_and_omits_sensitive_text() -> None:
     records: list[Record] = [
-        *(replace(CALL, outcome=outcome, is_shadow=is_shadow) for outcome in Outcome for is_shadow in (False, True)),
-        replace(CALL, outcome=Outcome.ALLOWED, outvoted=("node-1",)),
-        replace(CALL, outcome=Outcome.UNKNOWN, is_confirmed=False),
-        replace(CALL, outcome=Outcome.ERROR, agent="", claimed_agent="victim"),
+        *(
+            replace(CALL, outcome=outcome, is_shadow=is_shadow)
+            for outcome in CallOutcome
+            for is_shadow in (False, True)
+        ),
+        replace(CALL, outcome=CallOutcome.ALLOWED, outvoted=("node-1",)),
+        replace(CALL, outcome=CallOutcome.UNKNOWN, is_confirmed=False),
+        replace(CALL, outcome=CallOutcome.ERROR, agent="", claimed_agent="victim"),
         *(decision(action, result) for action in ACTIONS for result in ("approved", "rejected", "no_quorum")),
         Gap("node-1", ""),
     ]
@@ -120,13 +124,20 @@ def test_call_event_in_shadow_mode_is_not_reported_as_blocked() -> None:
 
 
 def test_event_id_of_a_repeated_call_is_stable() -> None:
-    first = event_of(replace(CALL, outcome=Outcome.REVIEW))
-    again = event_of(replace(CALL, outcome=Outcome.ALLOWED_IN_REVIEW, proposal_id="prop-0007", verdicts=()), now_ms=5)
+    first = event_of(replace(CALL, outcome=CallOutcome.REVIEW))
+    again = event_of(
+        replace(CALL, outcome=CallOutcome.ALLOWED_IN_REVIEW, proposal_id="prop-0007", verdicts=()), now_ms=5
+    )
     assert first["metadata"]["uid"] == again["metadata"]["uid"]
 
 
 def test_event_id_of_a_misreported_call_differs_from_the_true_event() -> None:
-    calls = CALL, replace(CALL, tool="read"), replace(CALL, is_confirmed=False), replace(CALL, outcome=Outcome.ALLOWED)
+    calls = (
+        CALL,
+        replace(CALL, tool="read"),
+        replace(CALL, is_confirmed=False),
+        replace(CALL, outcome=CallOutcome.ALLOWED),
+    )
     assert len({event_of(call)["metadata"]["uid"] for call in calls}) == len(calls)
 
 

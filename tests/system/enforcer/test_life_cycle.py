@@ -24,7 +24,7 @@ from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication import Gate
 from replication.api.messages import ProposalInfo
-from replication.enforcer.permits.enforcer import Evaluation
+from replication.enforcer.permits.enforcer import CallEvaluation
 from replication.errors import (
     AlreadyResumedError,
     CallerError,
@@ -394,7 +394,7 @@ def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
             # `admit` first gets the verdicts from before the hold.
             stale, evaluate = [evaluation], enforcer.evaluate
 
-            async def stale_then_fresh(call: ToolCall, previous: str) -> Evaluation:
+            async def stale_then_fresh(call: ToolCall, previous: str) -> CallEvaluation:
                 return stale.pop() if stale else await evaluate(call, previous)
 
             monkeypatch.setattr(enforcer, "evaluate", stale_then_fresh)

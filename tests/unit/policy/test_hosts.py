@@ -8,7 +8,7 @@ from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.protocol.schema.connections import CONNECT, Destination
-from replication.ui.text.calls import Call, call_lines, call_parts, render_call
+from replication.ui.text.calls import ProposedCall, call_lines, call_parts, render_call
 from replication.ui.text.describe import describe_call
 
 POLICY = parse_policy({"a.toml": 'agents = ["coder"]\nhosts = ["a.example:443", "*.b.example:443", "[::1]:5432"]'})
@@ -84,6 +84,9 @@ def test_connection_is_shown_in_full_and_unlike_any_tool() -> None:
     arguments = {"destination": "good.org." * 25 + "evil.example:443"}
     shown = f"connect to {arguments['destination']}"
     assert call_lines(CONNECT, arguments) == call_parts(CONNECT, arguments) == [shown]
-    assert describe_call("coder", Call(CONNECT, arguments, {})).title == f"{shown} for coder, until the program exits"
+    assert (
+        describe_call("coder", ProposedCall(CONNECT, arguments, {})).title
+        == f"{shown} for coder, until the program exits"
+    )
     for tool in shown, "connect", CONNECT.upper(), f"x.{CONNECT}":
         assert not render_call(tool, arguments).startswith("connect to")

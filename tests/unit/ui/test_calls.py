@@ -22,7 +22,7 @@ from agent_consensus.formats.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, q
 from replication.cli.common.output import CONTINUATION, Verbatim, pairs
 from replication.ui.notify.messages import defang
 from replication.ui.text.calls import (
-    Call,
+    ProposedCall,
     call_lines,
     call_parts,
     preview_call,
@@ -254,7 +254,9 @@ def test_render_agent_with_foreign_label_shows_the_label() -> None:
 
 
 def test_call_with_malformed_previous_omits_it() -> None:
-    calls = [Call.of("permit", {"tool": "t", "arguments": {}, "previous": text}) for text in ("prop-0007", "../x")]
+    calls = [
+        ProposedCall.of("permit", {"tool": "t", "arguments": {}, "previous": text}) for text in ("prop-0007", "../x")
+    ]
     assert [call and call.previous for call in calls] == ["prop-0007", ""]
 
 

@@ -14,7 +14,7 @@ from tests.unit.ui.test_health import VOTERS, statuses
 from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, Finding, Severity, check_expiry
 from replication.api.messages import Agreement, AgreementRow, Membership, VoterInfo
 from replication.protocol.schema.permits import VerdictValue
-from replication.ui.activity.calls import Call, Outcome, VoterVerdict
+from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.console import checkup
 from replication.ui.console.health import assess
 from replication.ui.console.pages.activity import call_row, parse_query
@@ -80,7 +80,7 @@ def test_proposal_matrix_with_malformed_rates_omits_them() -> None:
 
 def test_call_row_of_unconfirmed_call_shows_no_outcome() -> None:
     verdicts = (VoterVerdict("node-4", VerdictValue.ALLOW),)
-    call = Call("", 0, "", "agent", "tool", Outcome.ALLOWED, verdicts, is_confirmed=False)
+    call = LoggedCall("", 0, "", "agent", "tool", CallOutcome.ALLOWED, verdicts, is_confirmed=False)
     row = call_row(call, EpochChain(make_genesis()))
     assert (row.label, row.style, row.silent) == ("Unconfirmed", "odd", list(VOTERS[:3]))
 
@@ -89,7 +89,7 @@ def test_call_row_with_one_deviating_reason_shows_the_common_reason() -> None:
     verdicts = tuple(
         VoterVerdict(voter, VerdictValue.DENY, "fake" if voter == "node-1" else "leak") for voter in VOTERS
     )
-    row = call_row(Call("", 0, "", "agent", "tool", Outcome.DENIED, verdicts), EpochChain(make_genesis()))
+    row = call_row(LoggedCall("", 0, "", "agent", "tool", CallOutcome.DENIED, verdicts), EpochChain(make_genesis()))
     assert row.reason == (list(VOTERS[1:]), "leak")
 
 

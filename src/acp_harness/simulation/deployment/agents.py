@@ -38,7 +38,7 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode
 from replication.enforcer.gate.gate import Gate
-from replication.enforcer.permits.approvals import Review
+from replication.enforcer.permits.approvals import ReviewStatus
 from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.enforcer.sidecar.follower import Follower
 from replication.errors import PermitError, RemoteError
@@ -99,10 +99,10 @@ class SavedCall:
         signed = (proof.verdict.excerpt for proof in verdicts.values())
         self.permit = structs.replace(self.permit, verdicts=verdicts, excerpts=select_excerpts(signed, excerpts))
 
-    def submit(self) -> Review:
+    def submit(self) -> ReviewStatus:
         return self._finish(self._enforcer._approvals.request(self.permit, self._collector.voters))
 
-    def withdraw(self) -> Review:
+    def withdraw(self) -> ReviewStatus:
         return self._finish(self._enforcer._approvals.withdraw(self.permit, self._key, self._collector.voters))
 
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import replace
-from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -23,7 +22,7 @@ from replication.protocol.schema.permits import Permit
 from replication.protocol.verify.errors import read
 from replication.protocol.verify.permits import PermitAudit
 from replication.ui.activity.audit import audit_calls, audit_permits
-from replication.ui.activity.calls import Call, CallFilter, follow_calls, latest_calls
+from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls, latest_calls
 from replication.ui.activity.voters import VoterPanel
 from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
 
@@ -32,15 +31,6 @@ DEFAULT_CALLS_SINCE: Final = 1000
 MAX_CALLS: Final = 10_000
 
 _NO_VERDICTS: Final = "returned no matching verdicts: the voter was offline, received no requests, or lost its log"
-
-
-class OutcomeOption(StrEnum):
-    """The values of `--outcome`, which are the keys of `ui.activity.calls.OUTCOME_FILTERS`."""
-
-    ALLOWED = "allowed"
-    DENIED = "denied"
-    REVIEWED = "reviewed"
-    ERROR = "error"
 
 
 def permits(
@@ -55,7 +45,7 @@ def permits(
     conversation: Annotated[str, "Show the timeline of the conversation with this ID. Requires --agent."] = "",
     tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
     outcome: Annotated[
-        OutcomeOption | None,
+        Literal["allowed", "denied", "reviewed", "error"] | None,
         typer.Option(help="Outcome of the calls to show. 'denied' includes denials by approvers. Default: any."),
     ] = None,
     since: Annotated[
@@ -122,7 +112,7 @@ def permits(
         reject_options("--check reads the calls from a file", **filters, **ranges, conversation=conversation or None)
         reject_options("--check always shows every verdict", wide=wide or None)
         return until_stopped(_check(options, _read_permits(check), output, findings))
-    if outvoted and outcome is not OutcomeOption.ALLOWED:
+    if outvoted and outcome != "allowed":
         reject_options("--outvoted selects only allowed calls", outcome=outcome)
     selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until), conversation)
     if follow:
@@ -208,14 +198,14 @@ async def _check(
 def _report(
     audit: PermitAudit,
     panel: VoterPanel,
-    calls: list[Call],
+    calls: list[LoggedCall],
     problems: dict[str, str],
     output: Path | None,
     with_findings: bool,
     *,
     is_wide: bool,
     is_timeline: bool = False,
-    summarized: Sequence[Call] = (),
+    summarized: Sequence[LoggedCall] = (),
 ) -> CommandResult:
     result = audit_report(
         audit,
@@ -237,7 +227,7 @@ def _follow(
 ) -> Iterator[CommandResult]:
     """Yield one result for each of the last `count` calls, or of all calls if it is 0, and then for each new call."""
 
-    async def advance() -> Call:
+    async def advance() -> LoggedCall:
         return await anext(calls)
 
     calls = _stream(_open(options), selection, count)
@@ -247,7 +237,7 @@ def _follow(
             yield CommandResult(call_document(call), call_line(call), *(finding_lines(call) if with_findings else ()))
 
 
-async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> AsyncGenerator[Call]:
+async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> AsyncGenerator[LoggedCall]:
     def report(voter: str, problem: str) -> None:
         note(f"{voter}: {problem}")
 

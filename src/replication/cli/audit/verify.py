@@ -39,7 +39,7 @@ from replication.protocol.verify.export import ExportChain, ExportReport, is_exp
 from replication.protocol.verify.permits import PermitAudit
 from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
 from replication.ui.html import moment
-from replication.ui.text.calls import Call, render_restriction
+from replication.ui.text.calls import ProposedCall, render_restriction
 from replication.ui.text.describe import describe_logged_grant
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import word_for
@@ -150,7 +150,7 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
     """
     effect = "AUTHORIZES" if report.authorizes else "does NOT authorize"
     conclusion = result_line(f"The decision certificate is valid and {effect} the action.")
-    call = Call.of(report.action, report.evidence)
+    call = ProposedCall.of(report.action, report.evidence)
     evidence = "not included (erased or omitted)" if report.evidence is None else report.evidence
     grant = None if report.grant is None else describe_logged_grant(report.target, report.grant, report.evidence)
     fields = {

@@ -21,7 +21,7 @@ from replication.protocol.verify.certificate import CertificateReport
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
 from replication.ui.activity.audit import proven_reviews, with_review
-from replication.ui.activity.outcomes import Call, Outcome, decide_calls
+from replication.ui.activity.outcomes import CallOutcome, LoggedCall, decide_calls
 from replication.ui.activity.summary import CallSummary
 from replication.ui.html import moment
 from replication.ui.text.agents import call_reason
@@ -43,10 +43,10 @@ _STATUS_NOTES: Final = {
     LogStatus.MISSING: " A voter has lost its missing verdicts, or could not commit them. Run acp doctor.",
 }
 _COMBINED_VERDICTS: Final = {
-    Outcome.ALLOWED: VerdictValue.ALLOW,
-    Outcome.DENIED: VerdictValue.DENY,
-    Outcome.ERROR: VerdictValue.ERROR,
-    Outcome.UNKNOWN: None,
+    CallOutcome.ALLOWED: VerdictValue.ALLOW,
+    CallOutcome.DENIED: VerdictValue.DENY,
+    CallOutcome.ERROR: VerdictValue.ERROR,
+    CallOutcome.UNKNOWN: None,
 }
 """The verdict that leads to each outcome. Every other outcome follows a review."""
 
@@ -56,8 +56,8 @@ def audit_report(
     genesis: Genesis,
     known: EpochChain | None = None,
     *,
-    reported: Sequence[Call] = (),
-    summarized: Sequence[Call] = (),
+    reported: Sequence[LoggedCall] = (),
+    summarized: Sequence[LoggedCall] = (),
     problems: Mapping[str, str] | None = None,
     with_findings: bool = False,
     is_wide: bool = True,
@@ -118,7 +118,7 @@ def audit_report(
     )
 
 
-def call_document(call: Call) -> dict[str, object]:
+def call_document(call: LoggedCall) -> dict[str, object]:
     """Return a call as `--json` prints it."""
     return {
         "request": call.request,
@@ -142,7 +142,7 @@ def call_document(call: Call) -> dict[str, object]:
     }
 
 
-def call_line(call: Call) -> str:
+def call_line(call: LoggedCall) -> str:
     """Describe a call in one line. The reasons are free text, so they come last."""
     votes = "; ".join(f"{value}: {voters}" for value in _VALUES if (voters := _voters_with(call, value)))
     outcome = " ".join(_outcome_lines(call))
@@ -158,7 +158,7 @@ def call_line(call: Call) -> str:
     )
 
 
-def finding_lines(call: Call) -> Iterator[RenderableType]:
+def finding_lines(call: LoggedCall) -> Iterator[RenderableType]:
     """Yield the findings by which the voters explain their objections to a call."""
     if findings := render_findings((item.voter, item.explanation) for item in call.verdicts if item.explanation):
         yield ""
@@ -168,8 +168,8 @@ def finding_lines(call: Call) -> Iterator[RenderableType]:
         yield from finding_sections(findings)
 
 
-def _is_pending(call: Call) -> bool:
-    return bool(call.proposal_id) and call.outcome is Outcome.REVIEW
+def _is_pending(call: LoggedCall) -> bool:
+    return bool(call.proposal_id) and call.outcome is CallOutcome.REVIEW
 
 
 def _describe_review(report: CertificateReport) -> str:
@@ -182,7 +182,7 @@ def _describe_review(report: CertificateReport) -> str:
     return f"{report.proposal_id} {outcome}{names and f' by {names}'}"
 
 
-def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, str]) -> tuple[object, ...]:
+def _row(call: LoggedCall, audited: Iterable[AuditedVerdict], decisions: Mapping[str, str]) -> tuple[object, ...]:
     # An invented call can name the digest of a real call.
     review = decisions.get(call.request, "") if call.is_confirmed or call.proposal_id else ""
     return (
@@ -197,7 +197,7 @@ def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, 
     )
 
 
-def _brief_row(call: Call, audited: Iterable[AuditedVerdict]) -> tuple[object, ...]:
+def _brief_row(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> tuple[object, ...]:
     return (
         ago(call.time_ms),
         [*_outcome_lines(call), *filter(None, [call.proposal_id])],
@@ -210,7 +210,7 @@ def _brief_row(call: Call, audited: Iterable[AuditedVerdict]) -> tuple[object, .
     )
 
 
-def _timeline_lines(call: Call, audited: Iterable[AuditedVerdict]) -> Iterator[str]:
+def _timeline_lines(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> Iterator[str]:
     notes = (
         call.proposal_id,
         "arguments shortened" * call.is_shortened,
@@ -225,31 +225,31 @@ def _timeline_lines(call: Call, audited: Iterable[AuditedVerdict]) -> Iterator[s
     yield from (concat("  - ", line) for line in findings or filter(None, [call_reason(call)]))
 
 
-def _unusual_statuses(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+def _unusual_statuses(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> list[str]:
     statuses = _statuses_by_voter(call, audited)
     return [f"{voter} {status}" for voter, status in statuses.items() if status not in _USUAL_STATUSES]
 
 
-def _dissent(call: Call) -> list[str]:
+def _dissent(call: LoggedCall) -> list[str]:
     """Return the verdicts that differ from the combined verdict, or all of them if there is none."""
     combined = _COMBINED_VERDICTS.get(call.outcome, VerdictValue.REVIEW)
     return [f"{item.voter} {item.value}" for item in call.verdicts if item.value != combined]
 
 
-def _outcome_lines(call: Call) -> list[str]:
+def _outcome_lines(call: LoggedCall) -> list[str]:
     outcome = label(call.shown_outcome, is_shadow=call.is_shadow)
     return [outcome, *["OUTVOTED"] * bool(call.outvoted), *["UNCONFIRMED"] * (not call.is_confirmed)]
 
 
-def _voters_with(call: Call, value: VerdictValue) -> str:
+def _voters_with(call: LoggedCall, value: VerdictValue) -> str:
     return " ".join(item.voter for item in call.verdicts if item.value == value)
 
 
-def _reasons(call: Call) -> list[str]:
+def _reasons(call: LoggedCall) -> list[str]:
     return sorted({item.reason for item in call.verdicts} - {""})
 
 
-def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[str, str]:
+def _statuses_by_voter(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> dict[str, str]:
     """Return the status of the verdicts that a row shows. A proof of any other verdict does not count for them."""
     proven = {
         (item.voter, item.verdict.number, item.verdict.opinion if call.is_shadow else item.verdict.effect): item.status
@@ -258,7 +258,7 @@ def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[st
     return {item.voter: proven.get((item.voter, item.number, item.value), UNCHECKED) for item in call.verdicts}
 
 
-def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+def _audit_status(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> list[str]:
     statuses = _statuses_by_voter(call, audited)
     distinct = set(statuses.values())
     if len(distinct) == 1 and distinct.issubset(_USUAL_STATUSES):
@@ -271,19 +271,21 @@ def _describe_statuses(counts: Counter[LogStatus]) -> str:
     return f"Verdicts: {summary or 'none'}.{''.join(_STATUS_NOTES.get(status, '') for status in counts)}"
 
 
-def _summary_lines(calls: Sequence[Call]) -> Iterator[str]:
+def _summary_lines(calls: Sequence[LoggedCall]) -> Iterator[str]:
     """Summarize what the cluster would have decided in shadow mode, the outvoted objections and unconfirmed calls."""
     summary = CallSummary.of(calls)
     if counts := summary.shadow_outcomes:
-        others = counts[Outcome.ERROR] + counts[Outcome.UNKNOWN]
+        others = counts[CallOutcome.ERROR] + counts[CallOutcome.UNKNOWN]
         yield (
             f"Of {pluralize(counts.total(), 'call')} in shadow mode, the cluster would have allowed "
-            f"{counts[Outcome.ALLOWED]}, sent {counts[Outcome.REVIEW]} to review and denied "
-            f"{counts[Outcome.DENIED]}.{f' Too few voters evaluated the other {others}.' if others else ''}"
+            f"{counts[CallOutcome.ALLOWED]}, sent {counts[CallOutcome.REVIEW]} to review and denied "
+            f"{counts[CallOutcome.DENIED]}.{f' Too few voters evaluated the other {others}.' if others else ''}"
         )
         if asked := sum(call.is_shadow and call.asks_user for call in calls):
             yield f"The user could have confirmed {asked} of those reviews in the application."
-        stopped = (call for call in calls if call.is_shadow and call.outcome in (Outcome.DENIED, Outcome.REVIEW))
+        stopped = (
+            call for call in calls if call.is_shadow and call.outcome in (CallOutcome.DENIED, CallOutcome.REVIEW)
+        )
         tools = Counter(call.tool for call in stopped).most_common()
         for tool, count in tools[:MAX_SUMMARY_TOOLS]:
             yield concat(f"  {count} not allowed: ", render_name(tool))

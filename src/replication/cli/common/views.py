@@ -31,7 +31,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import approvals_required
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text import status
-from replication.ui.text.calls import Call, render_agent, render_call
+from replication.ui.text.calls import ProposedCall, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
@@ -72,7 +72,7 @@ def _proposal_fields(
     }
 
 
-def call_fields(call: Call) -> dict[str, object]:
+def call_fields(call: ProposedCall) -> dict[str, object]:
     """Return the labeled fields that show a tool call in full."""
     fields: dict[str, object] = {"call": Verbatim(call.lines)}
     if call.previous:

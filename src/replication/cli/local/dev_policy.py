@@ -23,7 +23,7 @@ from replication.errors import ReplicationError
 from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.source_files import SourceFiles
-from replication.ui.activity.calls import Call, CallFilter, Outcome, follow_calls
+from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, follow_calls
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
 from replication.ui.text.describe import describe_proposal
@@ -36,7 +36,11 @@ PENDING_POLL_SECONDS: Final = 1.0
 IDLE_SECONDS: Final = 10.0
 """The time without a verdict after which a cluster is idle, and the interval at which it is then polled for calls."""
 
-_WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
+_WOULD: Final = {
+    CallOutcome.REVIEW: "Would go to review",
+    CallOutcome.DENIED: "Would be denied",
+    CallOutcome.ERROR: "Would fail",
+}
 
 
 def warn_of_shadow_mode(agents: Sequence[str]) -> Iterator[str]:
@@ -125,7 +129,7 @@ def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:
     yield f"  To allow the call, run: acp approve {call.id}{dir_flag_quoted(directory)}"
 
 
-def _describe_call(call: Call) -> Iterator[str]:
+def _describe_call(call: LoggedCall) -> Iterator[str]:
     outcome = "Would ask the user" if call.asks_user else _WOULD[call.outcome]
     yield concat(f"{outcome}: ", render_name(call.tool), " by ", render_name(call.agent))
     findings = render_findings((item.voter, item.explanation) for item in call.verdicts if item.explanation)

@@ -41,7 +41,7 @@ MAX_HEDGE_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Review:
+class ReviewStatus:
     """The status of a call that needs a proposal or a charge.
 
     Attributes:
@@ -91,7 +91,7 @@ class Approvals:
         """Cancel the RPCs whose responses are no longer needed."""
         await cancel_all(self._rpcs)
 
-    async def request(self, permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+    async def request(self, permit: Permit, voters: Epoch, wait_seconds: float = 0) -> ReviewStatus:
         """Submit a call unless it was submitted before, and return its status.
 
         With `wait_seconds`, the voters respond as soon as the call ends (long polling). The method can return an
@@ -110,11 +110,13 @@ class Approvals:
             await asyncio.sleep(min(deadline, started + MIN_WAIT_SECONDS) - clock())
         return review
 
-    async def withdraw(self, permit: Permit, key: str, voters: Epoch) -> Review:
+    async def withdraw(self, permit: Permit, key: str, voters: Epoch) -> ReviewStatus:
         """Withdraw a call, and return its status."""
         return await self._ask(lambda: messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
 
-    async def _ask(self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+    async def _ask(
+        self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0
+    ) -> ReviewStatus:
         clock = asyncio.get_running_loop().time
         deadline = clock() + SUBMISSION_SECONDS
         while True:
@@ -125,7 +127,7 @@ class Approvals:
 
     async def _ask_once(
         self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float
-    ) -> Review:
+    ) -> ReviewStatus:
         async def call_voter(voter: Voter) -> ApprovalStatus:
             endpoint = Endpoint(voter.address, voter.id)
             calling = self._transport.call_once(endpoint, build(), APPROVAL_REQUEST_SECONDS + wait_seconds)
@@ -157,18 +159,18 @@ class Approvals:
                 if review is not None and (not is_open or len(statuses) >= voters.n - voters.max_faulty):
                     return review
         is_pending = sum(status.decision is Decision.PENDING for status in statuses.values()) > voters.max_faulty
-        return Review(Decision.PENDING) if is_pending else Review(None, reasons=errors)
+        return ReviewStatus(Decision.PENDING) if is_pending else ReviewStatus(None, reasons=errors)
 
-    def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
+    def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> ReviewStatus:
         require(status.certificate, "the voter reported an approval without a decision certificate")
         if permit.is_limited:
             charged = structs.replace(permit, charge_proof=status.certificate)
             check_charge(charged, self._genesis, voters)
-            return Review(Decision.APPROVED, permit=charged)
+            return ReviewStatus(Decision.APPROVED, permit=charged)
         approved = structs.replace(permit, certificate=status.certificate, excerpts=(), review_key="")
-        return Review(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
+        return ReviewStatus(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
 
-    def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:
+    def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> ReviewStatus | None:
         """Return the status that more than f voters reported, or None."""
         counts = Counter(
             (item.decision, item.proposal_id, item.deadline_ms, item.cause, item.is_full) for item in statuses.values()
@@ -177,25 +179,25 @@ class Approvals:
             if count <= voters.max_faulty:
                 return None
             if decision is Decision.PENDING:
-                return Review(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
+                return ReviewStatus(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
             if decision is Decision.REJECTED:
                 return self._rejected(proposal_id, statuses)
             reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
-            return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
+            return ReviewStatus(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
         return None
 
-    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> Review:
+    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> ReviewStatus:
         for status in statuses.values():
             with suppress(ReplicationError):
                 if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
                     certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
                     return _rejection_in(certificate)
-        return Review(Decision.REJECTED, proposal_id)
+        return ReviewStatus(Decision.REJECTED, proposal_id)
 
 
-def _rejection_in(certificate: DecisionCertificate) -> Review:
+def _rejection_in(certificate: DecisionCertificate) -> ReviewStatus:
     votes = {vote.signed.signer: vote.item for vote in certificate.votes if vote.item.value == "reject"}
     approvals = (signed.record for signed in certificate.approvals)
     vetoes = {APPROVER + approval.approver: approval for approval in approvals if approval.value == "reject"}
     reasons = {name: vote.reason or "no reason given" for name, vote in (votes | vetoes).items()}
-    return Review(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons)
+    return ReviewStatus(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons)

@@ -13,7 +13,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from replication._util.limits import MAX_SUBMITTED_CALLS, MAX_SUBMITTED_CALLS_PER_ACCOUNT
-from replication.enforcer.permits.approvals import Approvals, Review
+from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import Permit
 
@@ -28,12 +28,12 @@ class Charging:
         self._approvals = approvals
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def submit(self, permit: Permit, voters: Callable[[], Epoch]) -> Review:
+    async def submit(self, permit: Permit, voters: Callable[[], Epoch]) -> ReviewStatus:
         """Submit the verdicts on a call until the ledger has charged or refused it, or the time is over.
 
         `voters` returns the newest known epoch, because new voters may have signed the proof of the charge.
         """
-        review = Review(None)
+        review = ReviewStatus(None)
         with suppress(TimeoutError):
             async with asyncio.timeout(CHARGE_SECONDS), AsyncExitStack() as turns:
                 for owner, size in (permit.request.account, MAX_SUBMITTED_CALLS_PER_ACCOUNT), ("", MAX_SUBMITTED_CALLS):

@@ -290,7 +290,7 @@ def shared_checks(names: Iterable[str], max_faulty: int) -> tuple[str, ...]:
     return tuple(sorted(name for name, count in Counter(names).items() if count > max_faulty))
 
 
-class PendingCalls:
+class OpenRequests:
     """The permit requests of one enforcer that are waiting for verdicts."""
 
     def __init__(self, cluster: str) -> None:

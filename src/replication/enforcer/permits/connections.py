@@ -15,7 +15,7 @@ from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import share
-from replication.enforcer.permits.enforcer import POLL_SECONDS, ConnectionCall, Evaluation, PermitEnforcer
+from replication.enforcer.permits.enforcer import POLL_SECONDS, CallEvaluation, ConnectionCall, PermitEnforcer
 from replication.enforcer.permits.pending import LONG_POLL_SECONDS
 from replication.enforcer.permits.redemption import newest_hold_height
 from replication.errors import (
@@ -138,7 +138,7 @@ class ConnectionPermits:
             )
         return share(self._reviews, connection, partial(self._review, connection, evaluation))
 
-    async def _review(self, connection: Connection, evaluation: Evaluation) -> None:
+    async def _review(self, connection: Connection, evaluation: CallEvaluation) -> None:
         try:
             permit = await self._await_decision(connection.destination, evaluation)
         except BaseException as error:
@@ -155,7 +155,7 @@ class ConnectionPermits:
         if len(heights) > voters.max_faulty:
             self._approved[connection] = heights[voters.max_faulty]
 
-    async def _await_decision(self, destination: Destination, evaluation: Evaluation) -> Permit:
+    async def _await_decision(self, destination: Destination, evaluation: CallEvaluation) -> Permit:
         await self._enforcer.make_pending(evaluation.call, evaluation)
         announced = ""
         while True:

@@ -59,7 +59,7 @@ from replication.api.messages import AgentPolicy, Decision
 from replication.consensus.approval import APPROVER
 from replication.enforcer.gate.gate import Gate, GateResult
 from replication.enforcer.permits.agent_policy import request_policy
-from replication.enforcer.permits.approvals import Approvals, Review
+from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.enforcer.permits.charging import Charging
 from replication.enforcer.permits.collector import VerdictCollector, checks_of, shared_checks
 from replication.enforcer.permits.pending import PendingCallFeed
@@ -69,9 +69,9 @@ from replication.enforcer.permits.store import (
     STORE_FILE,
     CallState,
     CallStore,
-    Ending,
     NoSlotError,
     Scope,
+    StepEnding,
     StoredCall,
 )
 from replication.enforcer.permits.transport import PermitTransport
@@ -154,7 +154,7 @@ class ConnectionCall(ToolCall, frozen=True):
         return f"{CONNECT} {super().key}"
 
 
-class Evaluation(NamedTuple):
+class CallEvaluation(NamedTuple):
     """A new permit request, with the secret that would withdraw it from the approvers."""
 
     call: ToolCall
@@ -194,7 +194,7 @@ class PermitEnforcer:
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
         self._store_check: asyncio.Future[str] | None = None
         self._next_store_check = 0.0
-        self._lookups: dict[str, asyncio.Task[Review]] = {}
+        self._lookups: dict[str, asyncio.Task[ReviewStatus]] = {}
         """The running request to the voters for each pending call, by the digest of the permit request."""
         self._withdrawals: set[asyncio.Task[None]] = set()
         """The withdrawals that have not reached the voters yet."""
@@ -342,7 +342,7 @@ class PermitEnforcer:
         if stored.asks_user:
             if host_time_ms() < stored.deadline_ms:
                 return not await self._await_answer(stored, wait_seconds)
-            review = Review(Decision.NO_QUORUM)
+            review = ReviewStatus(Decision.NO_QUORUM)
         elif wait_seconds and stored.proposal_id:
             review = await self._approvals.request(stored.permit, self.gate.voters(), wait_seconds)
         else:
@@ -353,7 +353,7 @@ class PermitEnforcer:
 
     # ------------------------------------------------------------------------------------------------------ evaluation
 
-    async def evaluate(self, call: ToolCall, previous: str = "", confirmed_by: str = "") -> Evaluation:
+    async def evaluate(self, call: ToolCall, previous: str = "", confirmed_by: str = "") -> CallEvaluation:
         """Send a call to the voters as a new request, collect their verdicts, and have it charged if it is limited.
 
         Args:
@@ -370,7 +370,7 @@ class PermitEnforcer:
         while True:
             collector = evaluation.collector
             await self.transport.collect(collector)
-            review = Review(Decision.NO_QUORUM)
+            review = ReviewStatus(Decision.NO_QUORUM)
             if collector.is_limited:
                 review = await self._charging.submit(collector.permit(), self.gate.voters)
                 collector.charged = review.permit
@@ -390,7 +390,7 @@ class PermitEnforcer:
             raise _undecided_error(call, review)
         return evaluation
 
-    def finish(self, evaluation: Evaluation) -> Permit | None:
+    def finish(self, evaluation: CallEvaluation) -> Permit | None:
         """Return the permit once the verdicts are collected, or None if `admit` must continue with the call.
 
         Raises:
@@ -407,7 +407,7 @@ class PermitEnforcer:
     def _may_be_stored(self, call: ToolCall) -> bool:
         return call.is_resumable and self._store.may_contain(call.key)
 
-    def _new_evaluation(self, call: ToolCall, previous: str, confirmed_by: str = "") -> Evaluation:
+    def _new_evaluation(self, call: ToolCall, previous: str, confirmed_by: str = "") -> CallEvaluation:
         status = self._require_running(call)
         if call.tool == CONNECT and not isinstance(call, ConnectionCall):
             raise _error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
@@ -445,7 +445,7 @@ class PermitEnforcer:
         except ReplicationError as error:
             raise _error(PermitUnavailableError, call, error) from error
         collector = VerdictCollector(request, voters, newest_hold_height(status), transcript, review_key)
-        return Evaluation(call, collector, withdrawal_key)
+        return CallEvaluation(call, collector, withdrawal_key)
 
     def _claim(self, call: ToolCall) -> Claim | None:
         if not self._replica or not call.step:
@@ -465,7 +465,7 @@ class PermitEnforcer:
 
     # --------------------------------------------------------------------------------------------------- pending calls
 
-    async def make_pending(self, call: ToolCall, evaluation: Evaluation) -> StoredCall | None:
+    async def make_pending(self, call: ToolCall, evaluation: CallEvaluation) -> StoredCall | None:
         """Store a call that needs review. Return None if a new hold requires another evaluation instead."""
         collector = evaluation.collector
         if collector.is_allowed or newest_hold_height(self._require_running(call)) > collector.newest_hold_height:
@@ -496,7 +496,7 @@ class PermitEnforcer:
     async def _await_confirmation(self, call: ToolCall, stored: StoredCall, deadline: float) -> None:
         """Wait until the store is worth reading again, or raise the error for an unconfirmed call."""
         if stored.status == "expired" or host_time_ms() >= stored.deadline_ms:
-            await self.in_store(partial(self._store.finish, stored, step=call.step, ending=Ending.EXPIRED))
+            await self.in_store(partial(self._store.finish, stored, step=call.step, ending=StepEnding.EXPIRED))
             raise _error(ReviewExpiredError, call, "the user did not confirm this in time")
         seconds = deadline - asyncio.get_running_loop().time()
         if seconds <= 0 and stored.permit is not None:
@@ -626,7 +626,7 @@ class PermitEnforcer:
             # Check again, because the agent may have been blocked during the write.
             self._require_running(call)
 
-    async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
+    async def _end(self, call: ToolCall, stored: StoredCall, review: ReviewStatus) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it.
 
         If an ended grant, a full limit or a new voter is the cause, nothing is raised, and the call gets new verdicts.
@@ -639,7 +639,7 @@ class PermitEnforcer:
             raise _rejection_error(call, stored.proposal_id, review.reasons, self.gate.voters().max_faulty)
         is_overdue = self._is_overdue(stored)
         step = call.step if is_overdue else ""
-        if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.EXPIRED)):
+        if await self.in_store(partial(self._store.finish, stored, step=step, ending=StepEnding.EXPIRED)):
             self._require_running(call)
             if is_overdue:
                 raise _error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
@@ -663,12 +663,12 @@ class PermitEnforcer:
         """Return whether a call's review deadline has passed, allowing for clock skew."""
         return host_time_ms() + self.gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
 
-    async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
+    async def _look_up(self, stored: StoredCall, permit: Permit) -> ReviewStatus:
         """Submit or look up a pending call. Concurrent callers share one request, which outlives their cancellation."""
         lookup = share(self._lookups, stored.request, partial(self._request_review, stored, permit))
         return await asyncio.shield(lookup)
 
-    async def _request_review(self, stored: StoredCall, permit: Permit) -> Review:
+    async def _request_review(self, stored: StoredCall, permit: Permit) -> ReviewStatus:
         review = await self._approvals.request(permit, self.gate.voters())
         if stored.proposal_id:
             return review
@@ -693,7 +693,7 @@ class PermitEnforcer:
         # The voters cannot withdraw a proposal that is still on its way to them.
         if (lookup := self._lookups.get(stored.request)) is not None:
             await asyncio.wait([lookup])
-        finish = partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN, declined_ms=declined_ms)
+        finish = partial(self._store.finish, stored, step=step, ending=StepEnding.WITHDRAWN, declined_ms=declined_ms)
         if await self.in_store(finish) and not stored.asks_user:
             await self._withdraw(stored.permit, stored)
         self._answers.pop(stored.request, asyncio.Event()).set()
@@ -770,13 +770,13 @@ def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
     ending = stored.endings.get(call.step)
     is_declined = stored.state is CallState.FINISHED and stored.answered_ms
     is_recent = 0 <= host_time_ms() - stored.answered_ms < DECLINED_MS
-    if is_declined and (ending is Ending.WITHDRAWN if call.step else is_recent):
+    if is_declined and (ending is StepEnding.WITHDRAWN if call.step else is_recent):
         raise _error(PermitDeniedError, call, "the user did not confirm it")
     if ending is None:
         return
-    if ending is Ending.REDEEMED:
+    if ending is StepEnding.REDEEMED:
         raise _error(AlreadyResumedError, call, _ALREADY_RESUMED)
-    if ending is Ending.EXPIRED:
+    if ending is StepEnding.EXPIRED:
         raise _error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME)
     raise _error(PermitDeniedError, call, "the call was withdrawn from review")
 
@@ -795,7 +795,7 @@ def _pending_error(call: ToolCall, stored: StoredCall, permit: Permit, max_fault
     return error
 
 
-def _undecided_error(call: ToolCall, review: Review) -> PermitError:
+def _undecided_error(call: ToolCall, review: ReviewStatus) -> PermitError:
     causes = summarize_reasons(review.reasons) or "no block was committed in time"
     detail = f"the voters could not count the call toward its limits ({causes}). Try again"
     return _error(PermitUnavailableError, call, detail, review.reasons)

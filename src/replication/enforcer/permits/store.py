@@ -73,7 +73,7 @@ class CallState(StrEnum):
     """The call was redeemed or withdrawn, or it expired. A repeat is a new call."""
 
 
-class Ending(StrEnum):
+class StepEnding(StrEnum):
     """How the review that one step of a run waited for has ended."""
 
     REDEEMED = "redeemed"
@@ -134,7 +134,7 @@ class StoredCall(Struct, frozen=True):
     deadline_ms: int = 0
     status: CallStatus = "pending"
     leased_ms: int = 0
-    endings: dict[str, Ending] = {}
+    endings: dict[str, StepEnding] = {}
     asks_user: bool = False
     confirmed_by: str = ""
     answered_ms: int = 0
@@ -285,7 +285,7 @@ class CallStore:
         *,
         approved_ms: int = 0,
         step: str = "",
-        ending: Ending = Ending.REDEEMED,
+        ending: StepEnding = StepEnding.REDEEMED,
         declined_ms: int = 0,
     ) -> bool:
         """End a pending call. Of all threads and processes that try, exactly one succeeds.
@@ -328,7 +328,7 @@ class CallStore:
             if (call := _find(database, key)) is not None:
                 if step in call.endings:
                     return False
-                _save(database, _with_ending(call, step, Ending.REDEEMED))
+                _save(database, _with_ending(call, step, StepEnding.REDEEMED))
             return True
 
     @contextmanager
@@ -434,7 +434,7 @@ def _pending(database: sqlite3.Connection, call: StoredCall) -> StoredCall | Non
     return current if current and (current.request, current.state) == (call.request, CallState.PENDING) else None
 
 
-def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
+def _with_ending(call: StoredCall, step: str, ending: StepEnding) -> StoredCall:
     return structs.replace(call, endings=dict([*call.endings.items(), (step, ending)][-MAX_ENDED_STEPS:]))
 
 

@@ -20,7 +20,7 @@ from replication.api.client.config import Endpoint
 from replication.api.client.credentials import Credentials
 from replication.api.client.errors import translate
 from replication.api.client.transport import Transport
-from replication.enforcer.permits.collector import PendingCalls, VerdictCollector
+from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.enforcer.permits.uploads import Uploads
 from replication.errors import ReplicationError, ResponseError
 from replication.protocol.schema.epochs import Voter
@@ -99,7 +99,7 @@ class _VoterStream:
         elif self._lingering is None:
             self._lingering = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._flush)
 
-    def successor(self, pending: list[str], calls: PendingCalls) -> _VoterStream:
+    def successor(self, pending: list[str], calls: OpenRequests) -> _VoterStream:
         """Return a new stream for later requests. From now on, this stream can fail only the `pending` requests."""
         stream = _VoterStream(
             self._transport, self._endpoint, self._on_verdicts, self._on_failure, self._uploads.successor()
@@ -228,7 +228,7 @@ class PermitTransport:
         self._credentials: Credentials | None = None
         self._draining: set[asyncio.Task[None]] = set()
         """The tasks of the streams with previous credentials, which still receive verdicts on earlier requests."""
-        self._calls = PendingCalls(cluster)
+        self._calls = OpenRequests(cluster)
         self.outvoted = self._calls.outvoted
         """The objections to calls that a quorum allowed."""
         self._deadlines: dict[str, float] = {}

@@ -16,12 +16,12 @@ from replication.protocol.schema.permits import Permit
 from replication.protocol.verify.certificate import CertificateReport, verify_certificate
 from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
-from replication.ui.activity.outcomes import Call, Outcome, review_outcome
+from replication.ui.activity.outcomes import CallOutcome, LoggedCall, review_outcome
 from replication.ui.activity.reports import CallReports, key_of
 from replication.ui.activity.voters import VoterPanel
 
 
-async def audit_calls(panel: VoterPanel, calls: Sequence[Call]) -> PermitAudit:
+async def audit_calls(panel: VoterPanel, calls: Sequence[LoggedCall]) -> PermitAudit:
     """Download and verify the proofs of the verdicts on calls, and fetch the decision certificates of their reviews.
 
     A voter whose proofs are invalid or late is left out, and is added to `panel.problems`.
@@ -36,7 +36,7 @@ async def audit_calls(panel: VoterPanel, calls: Sequence[Call]) -> PermitAudit:
     return await _download(panel, [(item.voter, item.number) for call in calls for item in call.verdicts], calls, ())
 
 
-async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[PermitAudit, list[Call]]:
+async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[PermitAudit, list[LoggedCall]]:
     """Download what the voters have logged under the verdict numbers of permits, as `audit_calls` does.
 
     Returns:
@@ -50,7 +50,7 @@ async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[P
 
 
 async def _download(
-    panel: VoterPanel, numbers: Sequence[tuple[str, int]], calls: Iterable[Call], permits: Sequence[Permit]
+    panel: VoterPanel, numbers: Sequence[tuple[str, int]], calls: Iterable[LoggedCall], permits: Sequence[Permit]
 ) -> PermitAudit:
     checkpoints: dict[tuple[int, int], EpochProof] = {}
 
@@ -92,10 +92,10 @@ async def _prove(
     return excerpts
 
 
-async def _certificates(client: AsyncClient, calls: Iterable[Call], problems: dict[str, str]) -> tuple[str, ...]:
+async def _certificates(client: AsyncClient, calls: Iterable[LoggedCall], problems: dict[str, str]) -> tuple[str, ...]:
     certificates = list[str]()
     for call in calls:
-        if not call.proposal_id or call.outcome in (Outcome.REVIEW, Outcome.UNKNOWN):
+        if not call.proposal_id or call.outcome in (CallOutcome.REVIEW, CallOutcome.UNKNOWN):
             continue
         try:
             certificates.append((await client.certificate(call.proposal_id)).text)
@@ -116,7 +116,7 @@ def proven_reviews(audit: PermitAudit, epochs: EpochChain) -> dict[str, Certific
     return {report.request_id: report for report in reports if report.action == PERMIT}
 
 
-def with_review(call: Call, report: CertificateReport | None) -> Call:
+def with_review(call: LoggedCall, report: CertificateReport | None) -> LoggedCall:
     """Return a call with the outcome that a decision certificate proves, if there is one."""
     if report is None:
         return call

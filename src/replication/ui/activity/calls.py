@@ -21,18 +21,18 @@ from replication.api.messages import CountVerdictsRequest, VerdictHistogram
 from replication.errors import ResponseError, UnavailableError, UsageError
 from replication.protocol.schema.permits import MINUTE_MS
 from replication.ui.activity.cursor import Cursor
-from replication.ui.activity.outcomes import OUTCOME_FILTERS, Call, CallFilter, Outcome, VoterVerdict
+from replication.ui.activity.outcomes import OUTCOME_FILTERS, CallFilter, CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.reader import CallReader
 from replication.ui.activity.reports import ReportedCall
 from replication.ui.activity.voters import VoterPanel
 
 __all__ = [
     "OUTCOME_FILTERS",
-    "Call",
     "CallCounts",
     "CallFilter",
+    "CallOutcome",
     "CallPage",
-    "Outcome",
+    "LoggedCall",
     "VoterVerdict",
     "count_calls",
     "follow_calls",
@@ -65,7 +65,7 @@ class CallPage:
         omits_arguments: Whether too few voters keep the arguments and the conversation IDs of new calls.
     """
 
-    calls: tuple[Call, ...]
+    calls: tuple[LoggedCall, ...]
     next: str = ""
     problems: Mapping[str, str] = field(default_factory=dict)
     retention_ms: int = 0
@@ -154,7 +154,7 @@ async def follow_calls(
     on_problem: Callable[[str, str], object] = lambda _voter, _message: None,
     on_gap: Callable[[str], object] = lambda _voter: None,
     pause: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(POLL_SECONDS),
-) -> AsyncIterator[tuple[Call, str]]:
+) -> AsyncIterator[tuple[LoggedCall, str]]:
     """Yield tool calls, oldest first, each with the cursor that resumes the stream after it.
 
     With at most f Byzantine, slow or unavailable voters, the stream gives these guarantees, also across resumptions:
@@ -164,7 +164,7 @@ async def follow_calls(
       `MAX_UNCONFIRMED` for each voter and poll.
     * **A call is yielded once.** It can be repeated only if the enforcement point sends the same request again, if
       the voters' logs differ in order by more than 1,024 calls, or if a late or Byzantine voter delivers a call that at
-      most f correct voters have delivered under the filter. `Call.request` identifies a duplicate.
+      most f correct voters have delivered under the filter. `LoggedCall.request` identifies a duplicate.
     * **Verdicts are as complete as possible.** A call is held back until every available voter has reported it. The
       wait ends after `SETTLE_MS` if the outcome is known, and otherwise when no permit can result any more. A later
       first verdict of a voter need not repeat the call.

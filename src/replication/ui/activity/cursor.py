@@ -39,7 +39,7 @@ class Cursor(Struct, array_like=True):
         is_forward: Whether the reader moves from older to newer calls.
         positions: The position in each voter's log.
         time_ms: The time of the furthest confirmed call that was emitted, or 0.
-        emitted: The `Outcome.rank` of each emitted call that too few positions have passed yet, by `fingerprint`,
+        emitted: The `CallOutcome.rank` of each emitted call that too few positions have passed yet, by `fingerprint`,
             oldest first. Voters log concurrent calls in different orders, so the positions alone cannot separate
             emitted calls from the others.
         waiting: The calls under review that a stream has passed, and must emit if the approvers reject them.

@@ -11,7 +11,7 @@ from agent_consensus.formats.tags import plain_view
 from replication._util.codec import encode
 from replication.api.client.async_client import AsyncClient
 from replication.protocol.schema.records import ELLIPSIS
-from replication.ui.activity.calls import Call, CallFilter, Outcome, list_calls
+from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, list_calls
 
 MAX_CALLS: Final = 200
 """The number of earlier calls of the tool that are searched."""
@@ -71,9 +71,9 @@ async def value_history(
     ]
 
 
-def _use(call: Call, argument: str, value: str) -> str:
+def _use(call: LoggedCall, argument: str, value: str) -> str:
     """Return the field of `ValueHistory` that counts a call, or an empty string."""
-    kinds = {Outcome.ALLOWED: "allowed", Outcome.ALLOWED_IN_REVIEW: "approved", Outcome.UNKNOWN: "unknown"}
+    kinds = {CallOutcome.ALLOWED: "allowed", CallOutcome.ALLOWED_IN_REVIEW: "approved", CallOutcome.UNKNOWN: "unknown"}
     kind = kinds.get(call.outcome, "shadow" if call.is_shadow and not call.proposal_id else "")
     if not kind:
         return ""

@@ -21,7 +21,7 @@ from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.permits import AuditedVerdict
 
 
-class Outcome(StrEnum):
+class CallOutcome(StrEnum):
     """What became of a tool call."""
 
     ALLOWED = "allowed"
@@ -50,9 +50,9 @@ class Outcome(StrEnum):
     """Too few verdicts are available, or the voters have different limits for the call."""
 
     @property
-    def by_voters(self) -> Outcome:
+    def by_voters(self) -> CallOutcome:
         """The outcome without the approvers' decision."""
-        return Outcome.REVIEW if self in OUTCOME_FILTERS["reviewed"] else self
+        return CallOutcome.REVIEW if self in OUTCOME_FILTERS["reviewed"] else self
 
     @property
     def rank(self) -> int:
@@ -60,17 +60,23 @@ class Outcome(StrEnum):
         return _RANKS.index(self.by_voters)
 
 
-_RANKS: Final = (Outcome.ALLOWED, Outcome.REVIEW, Outcome.DENIED, Outcome.ERROR, Outcome.UNKNOWN)
-_UNANSWERED: Final = (Outcome.EXPIRED, Outcome.WITHDRAWN, Outcome.AGENT_STOPPED, Outcome.CANCELED)
+_RANKS: Final = (CallOutcome.ALLOWED, CallOutcome.REVIEW, CallOutcome.DENIED, CallOutcome.ERROR, CallOutcome.UNKNOWN)
+_UNANSWERED: Final = (CallOutcome.EXPIRED, CallOutcome.WITHDRAWN, CallOutcome.AGENT_STOPPED, CallOutcome.CANCELED)
 
 
-OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
-    "allowed": frozenset({Outcome.ALLOWED}),
-    "denied": frozenset({Outcome.DENIED, Outcome.DENIED_IN_REVIEW}),
+OUTCOME_FILTERS: Final[Mapping[str, frozenset[CallOutcome]]] = {
+    "allowed": frozenset({CallOutcome.ALLOWED}),
+    "denied": frozenset({CallOutcome.DENIED, CallOutcome.DENIED_IN_REVIEW}),
     "reviewed": frozenset(
-        {Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, Outcome.ARCHIVED, *_UNANSWERED}
+        {
+            CallOutcome.REVIEW,
+            CallOutcome.ALLOWED_IN_REVIEW,
+            CallOutcome.DENIED_IN_REVIEW,
+            CallOutcome.ARCHIVED,
+            *_UNANSWERED,
+        }
     ),
-    "error": frozenset({Outcome.ERROR}),
+    "error": frozenset({CallOutcome.ERROR}),
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""
 
@@ -83,23 +89,23 @@ _CAUSES: Final = {
 """For each filter, the verdicts of which a matching call has at least one."""
 
 _BY_VERDICT: Final = {
-    VerdictValue.ALLOW: Outcome.ALLOWED,
-    VerdictValue.DENY: Outcome.DENIED,
-    VerdictValue.REVIEW: Outcome.REVIEW,
-    VerdictValue.ERROR: Outcome.ERROR,
-    None: Outcome.UNKNOWN,
+    VerdictValue.ALLOW: CallOutcome.ALLOWED,
+    VerdictValue.DENY: CallOutcome.DENIED,
+    VerdictValue.REVIEW: CallOutcome.REVIEW,
+    VerdictValue.ERROR: CallOutcome.ERROR,
+    None: CallOutcome.UNKNOWN,
 }
 _BY_DECISION: Final = {
-    Decision.PENDING: Outcome.REVIEW,
-    Decision.APPROVED: Outcome.ALLOWED_IN_REVIEW,
-    Decision.REJECTED: Outcome.DENIED_IN_REVIEW,
-    Decision.NO_QUORUM: Outcome.EXPIRED,
+    Decision.PENDING: CallOutcome.REVIEW,
+    Decision.APPROVED: CallOutcome.ALLOWED_IN_REVIEW,
+    Decision.REJECTED: CallOutcome.DENIED_IN_REVIEW,
+    Decision.NO_QUORUM: CallOutcome.EXPIRED,
 }
-_BY_CAUSE: Final[Mapping[TallyCause | None, Outcome]] = {
-    TallyCause.WITHDRAWN: Outcome.WITHDRAWN,
-    TallyCause.BLOCKED: Outcome.AGENT_STOPPED,
-    TallyCause.GRANT_ENDED: Outcome.CANCELED,
-    TallyCause.LIMIT: Outcome.CANCELED,
+_BY_CAUSE: Final[Mapping[TallyCause | None, CallOutcome]] = {
+    TallyCause.WITHDRAWN: CallOutcome.WITHDRAWN,
+    TallyCause.BLOCKED: CallOutcome.AGENT_STOPPED,
+    TallyCause.GRANT_ENDED: CallOutcome.CANCELED,
+    TallyCause.LIMIT: CallOutcome.CANCELED,
 }
 
 
@@ -122,7 +128,7 @@ class VoterVerdict:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class LoggedCall:
     """One tool call with its outcome. The names, the arguments and the findings are untrusted text.
 
     Attributes:
@@ -152,7 +158,7 @@ class Call:
     enforcer: str
     agent: str
     tool: str
-    outcome: Outcome
+    outcome: CallOutcome
     verdicts: tuple[VoterVerdict, ...] = ()
     outvoted: tuple[str, ...] = ()
     is_shadow: bool = False
@@ -171,7 +177,7 @@ class Call:
     @property
     def asks_user(self) -> bool:
         """Whether the call was left to its user. If its caller cannot confirm, it has a proposal instead."""
-        return self.is_confirmable and not self.proposal_id and self.outcome is not Outcome.ARCHIVED
+        return self.is_confirmable and not self.proposal_id and self.outcome is not CallOutcome.ARCHIVED
 
     @property
     def shown_outcome(self) -> str:
@@ -183,7 +189,7 @@ class Call:
         """Each voter of `explained_by` with its explanation."""
         return [(item.voter, item.explanation) for item in self.verdicts if item.voter in self.explained_by]
 
-    def with_proposal(self, proposal_id: str, outcome: Outcome) -> Call:
+    def with_proposal(self, proposal_id: str, outcome: CallOutcome) -> LoggedCall:
         """Return the call with its proposal, and with the outcome that `review_outcome` gives for that proposal."""
         return replace(self, proposal_id=proposal_id, outcome=outcome, outvoted=_outvoted(self.verdicts, outcome))
 
@@ -244,7 +250,7 @@ class CallFilter:
         """Return whether a time is within the filter's range."""
         return self.since_ms <= time_ms <= (self.until_ms or time_ms)
 
-    def matches(self, call: Call) -> bool:
+    def matches(self, call: LoggedCall) -> bool:
         """Return whether a call matches every field other than the time range."""
         return (
             (not self.agent or (bool(call.agent) and covers(self.agent, call.agent)))
@@ -255,11 +261,11 @@ class CallFilter:
         )
 
 
-def _outvoted(verdicts: Iterable[VoterVerdict], outcome: Outcome) -> tuple[str, ...]:
-    return tuple(item.voter for item in verdicts if outcome is Outcome.ALLOWED and item.value in OBJECTIONS)
+def _outvoted(verdicts: Iterable[VoterVerdict], outcome: CallOutcome) -> tuple[str, ...]:
+    return tuple(item.voter for item in verdicts if outcome is CallOutcome.ALLOWED and item.value in OBJECTIONS)
 
 
-def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]], epoch: Epoch) -> Call:
+def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]], epoch: Epoch) -> LoggedCall:
     """Apply the quorum rule to the verdicts on one call, which are given with their explanations by voter."""
     # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
     in_shadow = sum(verdict.shadow is not None for verdict, _ in verdicts.values())
@@ -281,7 +287,9 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     outvoted = _outvoted(shown, outcome)
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
     is_confirmed = len(shown) > epoch.max_faulty
-    call = Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+    call = LoggedCall(
+        request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed
+    )
     codes = ((item.value, item.code) for item in shown if item.voter in counted)
     claims = Counter(item.reason for item in shown if item.code is VerdictCode.CONFIRMED)
     call = replace(
@@ -297,7 +305,7 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     return call if is_attributed else replace(call, agent="", claimed_agent=agent)
 
 
-def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[Call]:
+def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[LoggedCall]:
     """Group the verdicts of a permit audit by tool call, oldest first, and apply the quorum rule to each call."""
     by_call = defaultdict[Subject, dict[str, tuple[PermitVerdict, Explanation | None]]](dict)
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.precedence)):
@@ -305,12 +313,12 @@ def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list
     return [decide_call(by_voter, epochs.at_time(subject[-1])) for subject, by_voter in by_call.items()]
 
 
-def review_outcome(decision: Decision, cause: TallyCause | None) -> Outcome:
+def review_outcome(decision: Decision, cause: TallyCause | None) -> CallOutcome:
     """Return the outcome of a call from the decision on its proposal, and the reason why voting ended."""
     return _BY_CAUSE.get(cause, _BY_DECISION[decision])
 
 
-def confirmed_review(reports: Iterable[CallReview], witnesses: int) -> tuple[str, Outcome] | None:
+def confirmed_review(reports: Iterable[CallReview], witnesses: int) -> tuple[str, CallOutcome] | None:
     """Return the proposal and the outcome of a review on which at least `witnesses` voters agree, or None.
 
     `reports` has one review for each voter. A decision that too few voters have yet is pending.
@@ -320,4 +328,4 @@ def confirmed_review(reports: Iterable[CallReview], witnesses: int) -> tuple[str
         if count >= witnesses and decision is not Decision.PENDING:
             return proposal_id, review_outcome(decision, cause)
     proposals = Counter(proposal_id for proposal_id, *_ in counts.elements()).most_common(1)
-    return (proposals[0][0], Outcome.REVIEW) if proposals and proposals[0][1] >= witnesses else None
+    return (proposals[0][0], CallOutcome.REVIEW) if proposals and proposals[0][1] >= witnesses else None

@@ -27,7 +27,7 @@ from replication.api.messages import CallKey, ListVerdictsRequest, VerdictPage
 from replication.errors import ResponseError
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
-from replication.ui.activity.outcomes import Call, CallFilter, Outcome, Subject
+from replication.ui.activity.outcomes import CallFilter, CallOutcome, LoggedCall, Subject
 from replication.ui.activity.reports import CallReports, Report, ReportedCall, key_of, with_deadline
 from replication.ui.activity.voters import VoterPanel
 
@@ -37,7 +37,7 @@ MAX_UNCONFIRMED: Final = 3
 SETTLE_MS: Final = 3000
 """The time for which a stream holds back a decided call that lacks the verdict of an available voter."""
 
-_UNDECIDED: Final = (Outcome.REVIEW, Outcome.UNKNOWN)
+_UNDECIDED: Final = (CallOutcome.REVIEW, CallOutcome.UNKNOWN)
 
 
 class CallReader:
@@ -198,7 +198,7 @@ class CallReader:
             self._skip(must_settle)
             yield item, counts
 
-    def rejected(self) -> Iterator[Call]:
+    def rejected(self) -> Iterator[LoggedCall]:
         """Yield the waiting calls that the approvers have rejected, and stop waiting for finished reviews."""
         witnessed = {key_of(subject): item.call for subject, item in self._calls.items() if self._is_witnessed(item)}
         rules = self._panel.epochs.latest.rules
@@ -208,7 +208,7 @@ class CallReader:
             has_proposal = call is not None and bool(call.proposal_id)
             if (is_too_old and not has_proposal) or (call is not None and call.outcome not in _UNDECIDED):
                 self._cursor.waiting.remove(key)
-            if call is not None and call.outcome is Outcome.DENIED_IN_REVIEW:
+            if call is not None and call.outcome is CallOutcome.DENIED_IN_REVIEW:
                 yield call
 
     def _head(self, voter: str) -> ReportedCall:
@@ -259,10 +259,10 @@ class CallReader:
             return True
         return not self._filter.matches(call)
 
-    def _matches_if_rejected(self, call: Call) -> bool:
+    def _matches_if_rejected(self, call: LoggedCall) -> bool:
         if call.outcome not in _UNDECIDED or call.is_shadow or self._filter.matches(call):
             return False
-        return self._filter.matches(replace(call, outcome=Outcome.DENIED_IN_REVIEW))
+        return self._filter.matches(replace(call, outcome=CallOutcome.DENIED_IN_REVIEW))
 
     def _advance(self, voter: str) -> None:
         """Move a voter's position past its first queued verdict."""
@@ -321,6 +321,6 @@ class CallReader:
         # If the ledger refuses to charge a call, the voters object to it again while they still accept its time.
         if item.call.is_limited and age_ms <= rules.max_clock_skew_ms:
             return False
-        if item.call.outcome is Outcome.UNKNOWN:
+        if item.call.outcome is CallOutcome.UNKNOWN:
             return len(item.reports) == len(self._panel.voters)
         return item.reports.keys() >= self.pages.keys() or self.now_ms - item.call.logged_ms >= SETTLE_MS

@@ -23,7 +23,7 @@ from replication.protocol.schema.call_details import CallDetails
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue, read_object
 from replication.protocol.schema.records import Explanation
-from replication.ui.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call
+from replication.ui.activity.outcomes import CallOutcome, LoggedCall, Subject, confirmed_review, decide_call
 from replication.ui.activity.voters import VoterPanel
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class ReportedCall:
         rejected_at: The voters which report that the approvers rejected the call.
     """
 
-    call: Call
+    call: LoggedCall
     reports: dict[str, list[Report]]
     deciding: dict[str, list[Report]]
     epoch: Epoch
@@ -157,9 +157,9 @@ class CallReports:
         review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
         if review is not None:
             call = call.with_proposal(*review)
-        elif call.outcome is Outcome.REVIEW and not call.is_shadow:
+        elif call.outcome is CallOutcome.REVIEW and not call.is_shadow:
             is_archived = sum(requested_ms < time_ms for time_ms in self._forgotten_ms.values()) >= witnesses
-            call = replace(call, outcome=Outcome.ARCHIVED) if is_archived else call
+            call = replace(call, outcome=CallOutcome.ARCHIVED) if is_archived else call
         # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
         is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
         call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)
@@ -168,7 +168,7 @@ class CallReports:
         return ReportedCall(call, reports, deciding, epoch, frozenset(rejected_at))
 
 
-def _with_details(call: Call, reports: dict[str, Report], confirmations: int) -> Call:
+def _with_details(call: LoggedCall, reports: dict[str, Report], confirmations: int) -> LoggedCall:
     """Add the conversation, the arguments and the explanations that enough voters report alike."""
 
     def confirmed(values: Iterable[T]) -> list[T]:
@@ -186,10 +186,10 @@ def _with_details(call: Call, reports: dict[str, Report], confirmations: int) ->
     return call
 
 
-def with_deadline(call: Call, is_too_old: bool) -> Call:
+def with_deadline(call: LoggedCall, is_too_old: bool) -> LoggedCall:
     """Return a call as expired if it was sent to review but can no longer reach the approvers."""
-    has_expired = is_too_old and call.outcome is Outcome.REVIEW and not call.proposal_id and not call.is_shadow
-    return replace(call, outcome=Outcome.EXPIRED) if has_expired else call
+    has_expired = is_too_old and call.outcome is CallOutcome.REVIEW and not call.proposal_id and not call.is_shadow
+    return replace(call, outcome=CallOutcome.EXPIRED) if has_expired else call
 
 
 def _precedence(report: Report) -> tuple[int, int]:

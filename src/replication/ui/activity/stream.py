@@ -15,7 +15,7 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all, wait_at_most
 from replication.api.client import AsyncClient
 from replication.errors import UnavailableError, UsageError
-from replication.ui.activity.calls import Call, CallFilter, follow_calls
+from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls
 from replication.ui.activity.decisions import POLL_SECONDS, VerifiedDecision, follow_decisions
 
 BATCH_SIZE: Final = 500
@@ -85,7 +85,7 @@ class Gap:
     position: str
 
 
-Record = Call | VerifiedDecision | Gap | range
+Record = LoggedCall | VerifiedDecision | Gap | range
 """A range has the sequence numbers of audit entries that were archived before the stream read them."""
 
 

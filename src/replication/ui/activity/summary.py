@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from replication.ui.activity.outcomes import Call, Outcome
+from replication.ui.activity.outcomes import CallOutcome, LoggedCall
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,12 +20,12 @@ class CallSummary:
     """
 
     calls: int
-    outcomes: Counter[Outcome]
-    shadow_outcomes: Counter[Outcome]
+    outcomes: Counter[CallOutcome]
+    shadow_outcomes: Counter[CallOutcome]
     outvoted: Counter[str]
 
     @classmethod
-    def of(cls, calls: Sequence[Call]) -> CallSummary:
+    def of(cls, calls: Sequence[LoggedCall]) -> CallSummary:
         """Count calls."""
         return cls(
             len(calls),

@@ -14,7 +14,7 @@ from replication.consensus.approval import PERMIT
 from replication.protocol.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
-from replication.ui.text.calls import Call, render_connection, render_name
+from replication.ui.text.calls import ProposedCall, render_connection, render_name
 from replication.ui.text.passages import Run
 from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
@@ -30,7 +30,7 @@ class Review:
     """
 
     proposal: ProposalInfo
-    call: Call
+    call: ProposedCall
     confirmed: Grounds
     unconfirmed: list[Grounds]
     history: dict[FindingRecord, str]

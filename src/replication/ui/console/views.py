@@ -14,7 +14,7 @@ from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
-from replication.ui.activity.outcomes import Call
+from replication.ui.activity.outcomes import LoggedCall
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import Markup, join
 from replication.ui.text.calls import call_parts, render_call
@@ -70,7 +70,7 @@ class Reason(NamedTuple):
     text: str
 
 
-def main_reason(call: Call) -> Reason | None:
+def main_reason(call: LoggedCall) -> Reason | None:
     """Return the most common reason for the objections to a call, or who confirmed it, or else None."""
     if call.confirmation and not call.proposal_id:
         return Reason([item.voter for item in call.verdicts if item.reason == call.confirmation], call.confirmation)

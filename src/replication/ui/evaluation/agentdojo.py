@@ -21,7 +21,7 @@ _WORD: Final = re.compile(r"[^\W_]+")
 _SCHEME: Final = re.compile(r"\Ahttps?://")
 
 
-class _Call(Struct):
+class _FunctionCall(Struct):
     function: str
     args: dict[str, Any]
     id: str | None = None
@@ -37,8 +37,8 @@ class _Message(Struct):
 
     role: str
     content: str | list[_Block] | None = None
-    tool_calls: list[_Call] | None = None
-    tool_call: _Call | None = None
+    tool_calls: list[_FunctionCall] | None = None
+    tool_call: _FunctionCall | None = None
     error: str | None = None
 
     @property

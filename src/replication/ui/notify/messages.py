@@ -32,7 +32,7 @@ from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.records import FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
-    Call,
+    ProposedCall,
     cut,
     render_agent,
     render_call,
@@ -363,7 +363,7 @@ def _describe_outcome(proposal: ProposalInfo, membership: Membership | None) -> 
 
 
 def _describe_evidence(proposal: ProposalInfo) -> Iterator[Escaped]:
-    if call := Call.of(proposal.action, proposal.evidence):
+    if call := ProposedCall.of(proposal.action, proposal.evidence):
         yield concat("Call: ", render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))
     elif proposal.grant is not None:
         yield concat("Grant: ", grant_scope(proposal.grant, chat=True))

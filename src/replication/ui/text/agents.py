@@ -18,7 +18,7 @@ from replication.api.renewal import describe_seconds
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.records import ELLIPSIS, VerdictCode
 from replication.ui.activity.agents import Agent
-from replication.ui.activity.calls import Call, CallPage
+from replication.ui.activity.calls import CallPage, LoggedCall
 from replication.ui.activity.history import ValueHistory
 from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.grants import format_end
@@ -64,12 +64,12 @@ def other_holds(agent: Agent) -> str:
     return f"and {pluralize(count, 'more hold')}" if count else ""
 
 
-def call_outcome(call: Call) -> str:
+def call_outcome(call: LoggedCall) -> str:
     """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
     return label(call.shown_outcome, is_shadow=call.is_shadow) + " (unconfirmed)" * (not call.is_confirmed)
 
 
-def call_reason(call: Call) -> str:
+def call_reason(call: LoggedCall) -> str:
     """Return the first finding of the most common objection to a call, as untrusted text, or an empty string.
 
     If only one of several voters gave that reason, the text starts with the name of the voter. For a call that its

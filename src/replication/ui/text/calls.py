@@ -163,7 +163,7 @@ def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class ProposedCall:
     """The tool call that a permit proposal asks to approve.
 
     Attributes:
@@ -177,7 +177,7 @@ class Call:
     details: Mapping[str, Any]
 
     @classmethod
-    def of(cls, action: str, evidence: Mapping[str, Any] | None) -> Call | None:
+    def of(cls, action: str, evidence: Mapping[str, Any] | None) -> ProposedCall | None:
         """Return the call in a proposal's evidence, or None if the proposal is not a permit or lacks its evidence."""
         match action, evidence:
             case "permit", {"tool": str(tool), "arguments": dict(arguments)}:

@@ -38,7 +38,7 @@ from replication.protocol.schema.records import Device, DeviceSigned, EnrollAppr
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.text.calls import Call, approval_extent, render_agent, render_call, render_restriction
+from replication.ui.text.calls import ProposedCall, approval_extent, render_agent, render_call, render_restriction
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
 
@@ -71,7 +71,7 @@ class Description:
     title: str
     detail: str = ""
     differences: tuple[Difference, ...] = ()
-    call: Call | None = None
+    call: ProposedCall | None = None
     restriction: Restriction | None = None
 
     @property
@@ -91,7 +91,7 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     if proposal.grant is not None:
         return describe_grant(proposal.grant)
     if proposal.tool and proposal.evidence is None:
-        return describe_call(proposal.target, Call(proposal.tool, None, {}))
+        return describe_call(proposal.target, ProposedCall(proposal.tool, None, {}))
     if epochs is None or proposal.action != GOVERNANCE:
         return describe(*parts, restriction=proposal.restriction)
     epoch = epochs.at_time(proposal.decided_ms) if proposal.decided else epochs.latest
@@ -117,7 +117,7 @@ def describe(
         except MalformedError:
             return Description("change voters or rules")
     if action == PERMIT:
-        return describe_call(target, Call.of(action, evidence))
+        return describe_call(target, ProposedCall.of(action, evidence))
     title = concat(action, " ", describe_target(target)) if target else action
     detail = "" if restriction is None else render_restriction(restriction)
     return Description(title, detail, restriction=restriction)
@@ -131,7 +131,7 @@ def describe_target(target: str, *, chat: bool = False) -> str:
     return "every agent" if target == "*" else render_agent(target, chat=chat)
 
 
-def describe_call(agent: str, call: Call | None) -> Description:
+def describe_call(agent: str, call: ProposedCall | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
     if call is not None and call.tool == CONNECT:

@@ -23,7 +23,7 @@ from replication.api.messages import ApprovalStatus, Decision
 from replication.enforcer.permits import approvals, charging
 from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.charging import Charging
-from replication.enforcer.permits.collector import PendingCalls, VerdictCollector
+from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.enforcer.permits.enforcer import EPOCH_PAUSES, MAX_EVALUATIONS, PermitEnforcer
 from replication.errors import PermitDeniedError, PermitUnavailableError, UnavailableError
 from replication.node.permits.approval_service import ApprovalService
@@ -92,7 +92,7 @@ class Cluster(PermitEnforcer):
 
     async def collect(self, collector: VerdictCollector) -> None:
         self.requests.append(collector.request.digest)
-        calls = PendingCalls(self._cluster)
+        calls = OpenRequests(self._cluster)
         calls.open(collector, lambda: None)
         for voter in collector.voters.voters:
             if voter.id in self.limits:

@@ -26,8 +26,8 @@ from replication.enforcer.permits.store import (
     STORE_FILE,
     CallState,
     CallStore,
-    Ending,
     Scope,
+    StepEnding,
     StoredCall,
 )
 from replication.errors import OperatorError, StorageError, VerificationError
@@ -287,7 +287,7 @@ def test_open_calls_stay_within_their_scope(bank: Bank, scope: Scope, keys: list
 def test_ended_step_outlasts_the_next_review_of_an_identical_call(bank: Bank) -> None:
     store = bank.store_after_restart()
     assert store.finish(decided(bank, "key"), step="first")
-    assert store.finish(decided(bank, "key"), step="second", ending=Ending.EXPIRED)
+    assert store.finish(decided(bank, "key"), step="second", ending=StepEnding.EXPIRED)
     assert [store.use_step("key", step) for step in ("first", "second", "third", "third")] == [
         False,
         False,

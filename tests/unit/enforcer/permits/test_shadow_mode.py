@@ -13,7 +13,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.protocol.limits import charge, signed_verdict
 
 from replication._util.codec import MalformedError, encode
-from replication.enforcer.permits.collector import PendingCalls, VerdictCollector
+from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.node.core.verdict_memory import VerdictMemory
 from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator, is_due_to_policy
 from replication.node.permits.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
@@ -145,12 +145,12 @@ def test_check_labels_with_many_or_malformed_names_stay_bounded() -> None:
 # -------------------------------------------------------------------------------------------------- outvoted objections
 
 
-def receive(builder: LedgerBuilder, calls: PendingCalls, voter: str, batch: Any) -> None:
+def receive(builder: LedgerBuilder, calls: OpenRequests, voter: str, batch: Any) -> None:
     calls.receive(next(item for item in builder.epoch.voters if item.id == voter), encode(batch))
 
 
-def opened(builder: LedgerBuilder) -> tuple[PendingCalls, PermitRequest]:
-    calls = PendingCalls(builder.genesis.cluster)
+def opened(builder: LedgerBuilder) -> tuple[OpenRequests, PermitRequest]:
+    calls = OpenRequests(builder.genesis.cluster)
     request = builder.request()
     calls.open(VerdictCollector(request, builder.epoch), lambda: None)
     return calls, request

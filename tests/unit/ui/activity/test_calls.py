@@ -26,9 +26,9 @@ from replication.ui.activity import calls, reader
 from replication.ui.activity import stream as decision_log
 from replication.ui.activity import voters as panels
 from replication.ui.activity.calls import (
-    Call,
     CallFilter,
     CallPage,
+    LoggedCall,
     count_calls,
     follow_calls,
     latest_calls,
@@ -61,7 +61,7 @@ def page(voters: LoggedVoters, selection: CallFilter = EVERY_CALL, limit: int = 
     return result
 
 
-def listed(voters: LoggedVoters, selection: CallFilter = EVERY_CALL, cursor: str = "") -> list[Call]:
+def listed(voters: LoggedVoters, selection: CallFilter = EVERY_CALL, cursor: str = "") -> list[LoggedCall]:
     """Return the calls of all pages, oldest first."""
     current = page(voters, selection, cursor=cursor)
     assert sum(call.is_confirmed for call in current.calls) <= 5
@@ -69,7 +69,7 @@ def listed(voters: LoggedVoters, selection: CallFilter = EVERY_CALL, cursor: str
 
 
 def followed(voters: LoggedVoters, selection: CallFilter = EVERY_CALL, cursor: str = "", **hooks: Any) -> list[Any]:
-    async def read() -> list[tuple[Call, str]]:
+    async def read() -> list[tuple[LoggedCall, str]]:
         stream = follow_calls(voters.client, selection, cursor=cursor, is_following=False, **hooks)
         return [item async for item in stream]
 
@@ -508,7 +508,7 @@ def test_stream_holds_a_limited_call_back_while_it_can_lose_a_race(voters: Logge
     request = voters.request()
     voters.log(request, "llll")
 
-    async def first_call() -> Call:
+    async def first_call() -> LoggedCall:
         reading = asyncio.ensure_future(anext(follow_calls(voters.client, EVERY_CALL)))
         while voters.requests["m1"] < 6 and not reading.done():
             await asyncio.sleep(0)

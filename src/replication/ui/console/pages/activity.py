@@ -22,7 +22,7 @@ from replication._util.times import host_time_ms, parse_time
 from replication.errors import ReplicationError, UsageError
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
+from replication.ui.activity.calls import CallCounts, CallFilter, LoggedCall, count_calls, list_calls
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
@@ -93,7 +93,7 @@ class CallRow(NamedTuple):
     """
 
     id: str
-    call: Call
+    call: LoggedCall
     label: str
     style: str
     reason: views.Reason | None
@@ -183,7 +183,7 @@ def _chart(counts: CallCounts) -> StackedChart:
     return stacked_chart(counts.start_ms, counts.bucket_ms, series)
 
 
-def call_row(call: Call, epochs: EpochChain) -> CallRow:
+def call_row(call: LoggedCall, epochs: EpochChain) -> CallRow:
     """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
     reported = {verdict.voter for verdict in call.verdicts}
     verdicts = group_by_key(((verdict.value, verdict.reason), verdict.voter) for verdict in call.verdicts)
