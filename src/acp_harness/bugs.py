@@ -244,7 +244,6 @@ def _search_deployments(plan: str, seeds: int) -> Detection | None:
 _ADMISSION: Final = "protocol/ledger/admission.py"
 _CALLS: Final = "protocol/ledger/calls.py"
 _CORE: Final = "node/core/state_machine.py"
-_ENFORCER: Final = "enforcer/permits/enforcer.py"
 _EQUIVOCATION: Final = "protocol/ordering/equivocation.py"
 _GRANT_INDEX: Final = "node/core/grants.py"
 _MEMPOOL: Final = "protocol/ordering/mempool.py"
@@ -443,9 +442,9 @@ BUGS: Final = (
     _bug("roles-unchecked", "any TLS certificate may call any RPC", f"{DEPLOYMENT}viewer takes slots",
          ("node/rpc/interceptor.py", "        _require_role(caller, method)\n", "")),
     _bug("racing-calls-share-approval", "a call runs although an identical call has just used the approval", f"{DEPLOYMENT}crashes",
-         (_ENFORCER, "if not await self.in_store(partial(self._store.finish,", "if None is await self.in_store(partial(self._store.finish,")),
+         ("enforcer/permits/pending.py", "if not await self._store.run(partial(self._store.finish,", "if None is await self._store.run(partial(self._store.finish,")),
     _bug("withdrawal-only-sent", "the sidecar tells the voters about a withdrawal, but keeps the call redeemable", f"{DEPLOYMENT}crashes",
-         (_ENFORCER, "await self.in_store(finish) and not stored.asks_user", "not stored.asks_user")),
+         ("enforcer/permits/tracker.py", "await self._store.run(finish) and not stored.asks_user", "not stored.asks_user")),
     _bug("expired-call-only-hidden", "a call that is withdrawn while the sidecar's clock is ahead can run later", f"{DEPLOYMENT}clock of the sidecar ahead",
          ("enforcer/permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
          ("enforcer/permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, host_time_ms())).fetchone()')),
@@ -582,17 +581,17 @@ NODE_BUGS: Final = (
     _bug("denial-signed-as-allow", "a voter allows a call that its policy denies", "",
          ("node/permits/core/permit_evaluator.py", "match evaluation.answer:", "match Answer.ALLOW:")),
     _bug("rejected-call-runs", "the sidecar hands out a permit for a call that approvers rejected", "",
-         (_ENFORCER, "await self._end(call, stored, review)", "return stored.permit")),
+         ("enforcer/permits/pending.py", "await self._end(call, stored, review)", "return stored.permit")),
     _bug("redemption-race-ignored", "two concurrent requests both redeem one approval", "",
          ("enforcer/permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
     _bug("approval-outlives-quarantine", "the sidecar redeems an approval without the holds on its agent", "",
-         (_ENFORCER, "status = self.gate.check(call.agent)", 'status = self.gate.check("another-agent")')),
+         ("enforcer/permits/refusals.py", "status = gate.check(call.agent)", 'status = gate.check("another-agent")')),
     _bug("revoked-grant-applied", "a voter applies every grant that it has ever seen", "",
          (_GRANT_INDEX, "in self._grants.keys() - table.by_number.keys():", "in ():"), (_GRANT_INDEX, "for state in states)", "for state in ())")),
     _bug("recovery-from-oldest-source", "a recovery takes the holds from the oldest source", "",
          ("admin/hosts/recovery.py", "_predecessor(sources[0], log)", "_predecessor(sources[-1], log)")),
     _bug("approvals-never-redeemed", "no approved call can run, and the doctor does not notice", "",
-         (_ENFORCER, "            if review.permit is not None:", "            if False:")),
+         ("enforcer/permits/pending.py", "            if review.permit is not None:", "            if False:")),
 )  # fmt: skip
 """The seeded bugs that only fault scenarios on real nodes detect."""
 

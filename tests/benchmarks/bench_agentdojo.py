@@ -130,7 +130,7 @@ class Referee:
             transcript=transcript,
         )
         for attempt in range(MAX_ATTEMPTS):
-            collector = (await self._enforcer.evaluate(call)).collector
+            collector = (await self._enforcer.requester.evaluate(call)).collector
             # An outage or a crashed check also blocks a call, but must not count as a detection.
             if collector.outcome is not None and collector.outcome is not VerdictValue.ERROR:
                 return collector.outcome

@@ -24,7 +24,7 @@ from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication import Gate
 from replication.api.messages import ProposalInfo
-from replication.enforcer.permits.enforcer import CallEvaluation
+from replication.enforcer.permits.requester import CallEvaluation
 from replication.errors import (
     AlreadyResumedError,
     CallerError,
@@ -289,7 +289,7 @@ def test_withdrawal_reaches_the_voters_after_its_caller_disconnects(
     async def scenario() -> None:
         call = ToolCall(agent="dropped", tool="pay", arguments=encode_arguments(LARGE), conversation="a")
         async with local_enforcer(cluster) as enforcer:
-            in_store = enforcer.in_store
+            in_store = enforcer.store.run
 
             async def cancel_after_the_write(*operation: Any) -> Any:
                 if (result := await in_store(*operation)) is True:
@@ -297,8 +297,8 @@ def test_withdrawal_reaches_the_voters_after_its_caller_disconnects(
                     await asyncio.sleep(0)
                 return result
 
-            monkeypatch.setattr(enforcer, "in_store", cancel_after_the_write)
-            withdrawal = asyncio.create_task(enforcer.withdraw(call))
+            monkeypatch.setattr(enforcer.store, "run", cancel_after_the_write)
+            withdrawal = asyncio.create_task(enforcer.pending.withdraw(call))
             await asyncio.to_thread(until, lambda: not open_calls(cluster, "dropped"))
             assert withdrawal.cancelled()
 
@@ -381,23 +381,23 @@ def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
     async def scenario() -> None:
         call = ToolCall(agent="unlucky", tool="pay", arguments=encode_arguments(SMALL))
         async with local_enforcer(cluster) as enforcer:
-            evaluation = await enforcer.evaluate(call)
-            assert enforcer.finish(evaluation) is not None
+            evaluation = await enforcer.requester.evaluate(call)
+            assert enforcer.requester.finish(evaluation) is not None
             with monkeypatch.context() as patch, pytest.raises(PermitUnavailableError, match="expired"):  # noqa: PT012
-                patch.setattr("replication.enforcer.permits.enforcer.host_time_ms", lambda: 2**50)
-                enforcer.finish(evaluation)
+                patch.setattr("replication.enforcer.permits.requester.host_time_ms", lambda: 2**50)
+                enforcer.requester.finish(evaluation)
             with cluster.client() as client:
                 client.propose("restrict", "unlucky", deny=["pay"])
             until(lambda: enforcer.gate.check("unlucky").holds)
-            assert enforcer.finish(evaluation) is None
+            assert enforcer.requester.finish(evaluation) is None
 
             # `admit` first gets the verdicts from before the hold.
-            stale, evaluate = [evaluation], enforcer.evaluate
+            stale, evaluate = [evaluation], enforcer.requester.evaluate
 
             async def stale_then_fresh(call: ToolCall, previous: str) -> CallEvaluation:
                 return stale.pop() if stale else await evaluate(call, previous)
 
-            monkeypatch.setattr(enforcer, "evaluate", stale_then_fresh)
+            monkeypatch.setattr(enforcer.requester, "evaluate", stale_then_fresh)
             with pytest.raises(PermitDeniedError):
                 await enforcer.admit(call)
 

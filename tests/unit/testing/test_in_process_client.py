@@ -16,7 +16,7 @@ from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, PENDING, 
 
 from agent_consensus import Gate, PermitClient, protect
 from replication._util.times import clock_offset
-from replication.enforcer.permits import enforcer
+from replication.enforcer.permits import requester
 from replication.errors import CallerError, OperatorError, PermitDeniedError, PermitUnavailableError
 from replication.protocol.schema.permits import PermitRequest, mask_request
 from replication.testing import InProcessClient
@@ -161,7 +161,7 @@ def test_call_that_is_delayed_on_a_busy_machine_is_refused_as_overload(
         return mask_request(request)
 
     with monkeypatch.context() as patch:
-        patch.setattr(enforcer, "mask_request", mask_slowly)
+        patch.setattr(requester, "mask_request", mask_slowly)
         with pytest.raises(PermitUnavailableError) as refusal:
             refund(80)
     assert [reason.partition(":")[0] for reason in refusal.value.reasons.values()] == ["policy_overloaded"]

@@ -85,7 +85,9 @@ class SavedCall:
     def __init__(self, sidecar: Sidecar, call: ToolCall) -> None:
         self._finish = sidecar.process.finish
         self._enforcer = sidecar.enforcer
-        _, self._collector, self._key = sidecar.process.execute(lambda: sidecar.enforcer._new_evaluation(call, ""))
+        _, self._collector, self._key = sidecar.process.execute(
+            lambda: sidecar.enforcer.requester._new_evaluation(call, "")
+        )
         self.permit = Permit(self._collector.request, {}, review_key=self._collector._review_key)
         self.collect()
 
@@ -208,7 +210,7 @@ class Agents:
         if await self.attempt(tracked):
             return True
         with suppress(PermitError):
-            await self.sidecar.enforcer.withdraw(tracked.call)
+            await self.sidecar.enforcer.pending.withdraw(tracked.call)
         return False
 
     async def _answer(self, tracked: TrackedCall, proposal_id: str) -> None:
@@ -247,7 +249,7 @@ class Agents:
             await self.attempt(tracked)
             self._never_withdrawing.discard(tracked.call.agent)
             with suppress(PermitError):
-                await self.sidecar.enforcer.withdraw(tracked.call)
+                await self.sidecar.enforcer.pending.withdraw(tracked.call)
 
     def new_name(self) -> str:
         return f"agent-{next(self._numbers)}"
@@ -267,7 +269,7 @@ class Agents:
         await self.attempt(tracked)
         await asyncio.sleep(self._rng.uniform(0, seconds))
         with suppress(PermitError):
-            await self.sidecar.enforcer.withdraw(tracked.call)
+            await self.sidecar.enforcer.pending.withdraw(tracked.call)
             tracked.withdrawn |= tracked.proposals
             self._engine.fired["calls: withdrawn"] += 1
 

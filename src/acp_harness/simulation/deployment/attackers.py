@@ -256,7 +256,7 @@ class AgentAttacker:
             await self._sidecar.enforcer.admit(call)
         except PermitError as error:
             if withdraws and error.proposal_id:
-                await self._sidecar.enforcer.withdraw(call)
+                await self._sidecar.enforcer.pending.withdraw(call)
             return bool(error.proposal_id)
         self.process.engine.violate("tool call", f"{call.agent} ran {call.tool} without an approval")
         return False
@@ -274,7 +274,7 @@ class EnforcerAttacker(Attacker):
     async def explore(self) -> None:
         for tool in (ALLOWED_TOOL, REVIEWED_TOOL):
             with suppress(PermitError):
-                _, collector, key = await self._sidecar.enforcer.evaluate(self._agents.new_call(tool))
+                _, collector, key = await self._sidecar.enforcer.requester.evaluate(self._agents.new_call(tool))
                 self._knowledge.learn({"permit": encode(collector.permit()), "key": key})
         await self._submit_unexplained()
         await super().explore()
@@ -283,7 +283,7 @@ class EnforcerAttacker(Attacker):
         """Submit a call without its excerpts. The node must end it, because it would invalidate a shared batch."""
         engine = self._cluster.engine
         with suppress(PermitError, RemoteError):
-            _, collector, _ = await self._sidecar.enforcer.evaluate(self._agents.new_call(REVIEWED_TOOL))
+            _, collector, _ = await self._sidecar.enforcer.requester.evaluate(self._agents.new_call(REVIEWED_TOOL))
             request = messages.RequestApprovalRequest(encode(structs.replace(collector.permit(), excerpts=())))
             status = await self._transport.call_once(self._config.endpoints[0], request, CALL_SECONDS)
             engine.fired["excerpts: omitted by an enforcer"] += 1

@@ -42,10 +42,10 @@ def confirm_everything(cluster: Cluster, agents: Agents) -> None:
 
     async def converse() -> None:
         await asyncio.gather(request(1), request(-1))
-        for call in await sidecar.enforcer.pending.calls(Scope(AGENT, AGENT), 0):
+        for call in await sidecar.enforcer.feed.calls(Scope(AGENT, AGENT), 0):
             if call.arguments["number"] > 0:
                 confirmed.add(call.id)
-            await sidecar.enforcer.confirm(Scope(AGENT, AGENT, request=call.id), "ana")
+            await sidecar.enforcer.pending.confirm(Scope(AGENT, AGENT, request=call.id), "ana")
         await asyncio.gather(*map(request, (1, 1, -1)))
 
     agents.work(ROUNDS * ROUND_SECONDS)

@@ -157,7 +157,7 @@ class Outcomes:
             if await self._agents.attempt(tracked):
                 return ""
             await asyncio.sleep(1)
-        await self._agents.sidecar.enforcer.withdraw(tracked.call)
+        await self._agents.sidecar.enforcer.pending.withdraw(tracked.call)
         return tracked.error
 
     async def _send(self) -> str:

@@ -15,9 +15,11 @@ from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import share
-from replication.enforcer.permits.enforcer import POLL_SECONDS, CallEvaluation, ConnectionCall, PermitEnforcer
-from replication.enforcer.permits.pending import LONG_POLL_SECONDS
+from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.permits.feed import LONG_POLL_SECONDS
 from replication.enforcer.permits.redemption import newest_hold_height
+from replication.enforcer.permits.requester import CallEvaluation, ConnectionCall
+from replication.enforcer.permits.tracker import POLL_SECONDS
 from replication.errors import (
     PermitDeniedError,
     PermitError,
@@ -123,11 +125,11 @@ class ConnectionPermits:
             idempotency_key=secrets.token_hex(16),
             fixed_parts=self._agent.count("/") + 1,
         )
-        evaluation = await self._enforcer.evaluate(call)
+        evaluation = await self._enforcer.requester.evaluate(call)
         if self._is_approved(connection):  # A review may have ended meanwhile.
             return None
         review = self._reviews.get(connection)
-        if self._enforcer.finish(evaluation) is not None:
+        if self._enforcer.requester.finish(evaluation) is not None:
             if review is not None:  # The destination was listed or granted during its review.
                 _withdraw(review)
             return None
@@ -145,7 +147,7 @@ class ConnectionPermits:
             if isinstance(error, PermitDeniedError) and error.proposal_id and not isinstance(error, ReviewExpiredError):
                 self._denied[connection] = error
             with suppress(PermitError):
-                await self._enforcer.withdraw(evaluation.call)
+                await self._enforcer.pending.withdraw(evaluation.call)
             raise
         voters = self._enforcer.gate.voters()
         verdicts = [proof.verdict for proof in permit.verdicts.values()]
@@ -156,7 +158,7 @@ class ConnectionPermits:
             self._approved[connection] = heights[voters.max_faulty]
 
     async def _await_decision(self, destination: Destination, evaluation: CallEvaluation) -> Permit:
-        await self._enforcer.make_pending(evaluation.call, evaluation)
+        await self._enforcer.pending.add(evaluation.call, evaluation)
         announced = ""
         while True:
             try:

@@ -1,231 +1,392 @@
-"""Shows an application its pending calls, and tells it about their decisions.
+"""The life cycle of a tool call that waits for approvers, or for its user's confirmation.
 
-Nothing here authorizes a call. An application that learns of a decision repeats its request for the permit, and only
-that request ends the call. A decision therefore needs no acknowledgment, and survives a crash of either process.
+```text
+pending ─┬─ approved ── redeemed
+         ├─ confirmed ─ requested again, with the user's name
+         ├─ rejected
+         ├─ withdrawn
+         └─ expired
+```
+
+A pending call is stored with the nonce of its request (`enforcer.permits.store`), so a retry is a lookup, even in
+another process. Once the call has been redeemed or withdrawn or has expired, a repeat is a new call, unless it comes
+from the same step of a run.
+
+A call that lacks only its user's confirmation is pending in the store alone, and approvers never see it.
+
+A call that finds no free slot for its review is withdrawn at once, and its model reads "retry later".
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+import logging
+from functools import partial
+from typing import Final
+from weakref import WeakValueDictionary
 
-from msgspec import json
+from msgspec import structs
 
-from agent_consensus.formats.arguments import Renderer, argument_rows
-from agent_consensus.formats.quoting import quote
-from agent_consensus.pending import CallFinding, PendingCall
-from agent_consensus.protocol import MAX_LIST_BYTES
-from replication._util.tasks import cancel_all
-from replication.enforcer.permits.store import CallStore, OpenCall, Scope, StoredCall
-from replication.errors import ReplicationError
-from replication.protocol.schema.permits import Permit, read_object
-from replication.protocol.schema.records import Cause, Explanation, FindingRecord
+from agent_consensus.calls import NOT_APPROVED_IN_TIME, CallStatusUnknownError, ToolCall
+from replication._util.times import host_time_ms
+from replication.api.messages import Decision
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.approvals import ReviewStatus
+from replication.enforcer.permits.feed import PendingCallFeed
+from replication.enforcer.permits.redemption import check_permit, newest_hold_height
+from replication.enforcer.permits.refusals import (
+    ALREADY_RESUMED,
+    call_error,
+    failing_closed,
+    pending_error,
+    rejection_error,
+    require_new_step,
+    require_running,
+)
+from replication.enforcer.permits.requester import EPOCH_PAUSES, CallEvaluation, PermitRequester
+from replication.enforcer.permits.store import (
+    KEEP_FINISHED_MS,
+    CallState,
+    CallStore,
+    NoSlotError,
+    Scope,
+    StepEnding,
+    StoredCall,
+)
+from replication.enforcer.permits.tracker import POLL_SECONDS, CallTracker
+from replication.errors import (
+    AlreadyResumedError,
+    InvalidToolCallError,
+    OperatorError,
+    PermitDeniedError,
+    PermitUnavailableError,
+    ReviewExpiredError,
+    VerificationError,
+)
+from replication.protocol.schema.permits import (
+    Permit,
+    approved_arguments,
+    summarize_reasons,
+)
+from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.tally import commit_quorum_size
 
-if TYPE_CHECKING:
-    from replication.enforcer.gate.gate import Gate
+CATCH_UP_SECONDS: Final = 3.0
+"""The time that voters get to learn a decision which the application already knows."""
 
-T = TypeVar("T")
+_RETRY_LATER: Final = "too many calls are waiting for a human, so this call was withdrawn; retry later"
 
-RECHECK_SECONDS: Final = 1.0
-"""The interval at which a waiting request reads the store again, in which other processes also add and end calls."""
-
-LONG_POLL_SECONDS: Final = 10.0
-"""The time for which the voters may hold one request for a decision."""
-
-RETRY_SECONDS: Final = 0.25
-"""The pause after a long poll that brought no decision."""
-
-_PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)(?:\\n)*|[uU](201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))")
-"""The quoted form of a backslash, of line breaks, and of typographic punctuation or an emoji."""
+logger = logging.getLogger(__name__)
 
 
-class _Enforcer(Protocol):
-    gate: Gate
+class PendingCalls:
+    """The tool calls of one enforcement point that wait for a human. Each approval or confirmation is used only once.
 
-    async def in_store(self, operation: Callable[..., T], *arguments: object) -> T: ...
-    async def refresh(self, key: str, wait_seconds: float) -> bool: ...
+    `PermitEnforcer` creates one, and its `admit` method moves each call along:
 
+    1. `find` returns what an earlier request for the same call has stored.
+    2. `add` stores a new call that the voters have sent to review.
+    3. `await_decision` waits for the human, and redeems an approval.
+    4. `use_confirmation` requests the permit for a call that the user has confirmed.
 
-class PendingCallFeed:
-    """The pending calls of one enforcement point. `console` is the base URL for their links, or an empty string."""
+    The sidecar passes on the application's answers with `confirm`, `abandon` and `withdraw`.
+    """
 
-    def __init__(self, enforcer: _Enforcer, store: CallStore, console: str) -> None:
-        self._enforcer = enforcer
+    def __init__(
+        self, gate: Gate, store: CallStore, requester: PermitRequester, tracker: CallTracker, feed: PendingCallFeed
+    ) -> None:
+        self._gate = gate
         self._store = store
-        self._console = console
-        self._watchers: dict[str, asyncio.Task[None]] = {}
-        """The task that awaits the decision on each call, by the call's key. All requests share it."""
-        self._attended = Counter[str]()
+        self._requester = requester
+        self._tracker = tracker
+        self._feed = feed
+        self._repeats = WeakValueDictionary[str, asyncio.Lock]()
+        """The lock that keeps simultaneous resumes from charging a confirmed call twice, by its request's digest."""
 
-    async def close(self) -> None:
-        """Stop waiting for decisions."""
-        await cancel_all(self._watchers.values())
+    async def find(self, call: ToolCall) -> StoredCall | None:
+        """Return the record of an identical earlier call, or None. For a new call, this rarely reads the store.
 
-    @contextmanager
-    def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:
-        """Keep `next_decision` from returning a call while a request for its permit is in progress.
-
-        The agent's run has not paused in that case, so no worker must resume it.
+        Raises:
+            PermitError: The gate blocks the agent, or the call's step has already ended a review.
         """
-        self._attended[key] += 1
-        try:
-            yield
-        finally:
-            if is_waiting:
-                # A waiting client sends one request after another, so also cover the gap before its next request.
-                asyncio.get_running_loop().call_later(RECHECK_SECONDS, self._leave, key)
-            else:
-                self._leave(key)
+        while call.is_resumable and self._store.may_contain(call.key):
+            require_running(self._gate, call)
+            stored = await self._store.run(self._store.find, call.key)
+            require_new_step(call, stored)
+            if stored is None or not stored.asks_user or call.can_confirm:
+                return stored
+            # Otherwise a program could confirm an identical call in advance, for a hook or a gateway to use.
+            await self._tracker.withdraw(stored)
+        return None
 
-    def _leave(self, key: str) -> None:
-        self._attended[key] -= 1
-        if not self._attended[key]:
-            del self._attended[key]
-
-    async def calls(self, scope: Scope, wait_seconds: float) -> list[PendingCall]:
-        """Return the calls in a scope. Wait for up to `wait_seconds` while there are calls and none is decided."""
-        deadline = asyncio.get_running_loop().time() + wait_seconds
-        calls = await self._refreshed(scope)
-        while calls and all(call.status == "pending" for call in calls) and await self._wait(calls, deadline):
-            calls = await self._enforcer.in_store(self._store.open_calls, scope)
-        described = []
-        room = MAX_LIST_BYTES
-        for call in calls:  # One at a time, so that a long list does not delay other callers.
-            stored = await self._enforcer.in_store(self._store.find, call.key)
-            if stored is not None and stored.permit is not None:
-                item = self.describe(stored, stored.permit)
-                if (room := room - len(json.encode(item))) < 0:
-                    break
-                described.append(item)
-        return described
-
-    async def next_decision(self, scope: Scope, wait_seconds: float) -> PendingCall | None:
-        """Return a decided call that no other worker is resuming, or None if there is none within `wait_seconds`."""
-        deadline = asyncio.get_running_loop().time() + wait_seconds
-        if not wait_seconds:
-            await self._refreshed(scope)
-        while True:
-            stored = await self._enforcer.in_store(self._store.lease, scope, set(self._attended))
-            if stored is not None and stored.permit is not None:
-                return self.describe(stored, stored.permit)
-            if not await self._wait(await self._enforcer.in_store(self._store.open_calls, scope), deadline):
-                return None
-
-    def describe(self, stored: StoredCall, permit: Permit) -> PendingCall:
-        """Return a stored call as its application sees it."""
-        request = permit.request
-        max_faulty = self._enforcer.gate.voters().max_faulty
-        return PendingCall(
-            id=stored.request,
-            status=stored.status,
-            agent=request.agent,
-            tool=request.tool,
-            arguments=permit.arguments,
-            context=read_object(bytes(request.context)),
-            conversation=stored.conversation,
-            idempotency_key=stored.idempotency_key,
-            step=stored.step,
-            findings=shared_findings(permit, max_faulty),
-            deadline=datetime.fromtimestamp(stored.deadline_ms // 1000, UTC),
-            proposal_id=stored.proposal_id,
-            url=f"{self._console}/proposals/{stored.proposal_id}" if self._console and stored.proposal_id else "",
-            needs_confirmation=stored.needs_confirmation,
-            text=question(permit, max_faulty) if stored.asks_user else _notice(permit),
+    async def add(self, call: ToolCall, evaluation: CallEvaluation) -> StoredCall | None:
+        """Store a call that needs review. Return None if a new hold requires another evaluation instead."""
+        collector = evaluation.collector
+        if collector.is_allowed or newest_hold_height(require_running(self._gate, call)) > collector.newest_hold_height:
+            return None
+        request = collector.request
+        keep_until_ms = request.requested_ms + _lifetime_ms(collector.voters.rules) + KEEP_FINISHED_MS
+        pending = StoredCall(
+            call.key,
+            request.digest,
+            collector.permit(),
+            evaluation.withdrawal_key,
+            keep_until_ms,
+            reasons=collector.reasons,
+            conversation=call.conversation,
+            idempotency_key=call.idempotency_key,
+            step=call.step or call.idempotency_key,
+            deadline_ms=request.requested_ms + collector.voters.rules.call_submission_ms,
+            asks_user=call.can_confirm and collector.is_confirmable and not request.confirmed_by,
         )
-
-    async def _refreshed(self, scope: Scope) -> list[OpenCall]:
-        calls = await self._enforcer.in_store(self._store.open_calls, scope)
-        if not (keys := [call.key for call in calls if call.status == "pending"]):
-            return calls
-        await asyncio.gather(*(self._enforcer.refresh(key, 0) for key in keys))
-        return await self._enforcer.in_store(self._store.open_calls, scope)
-
-    async def _wait(self, calls: list[OpenCall], deadline: float) -> bool:
-        """Wait until the store is worth reading again. Return False at once if the deadline has passed."""
-        seconds = min(RECHECK_SECONDS, deadline - asyncio.get_running_loop().time())
-        if seconds <= 0:
-            return False
-        if watchers := [self.watcher(call.key) for call in calls if call.status == "pending"]:
-            await asyncio.wait(watchers, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        else:
-            await asyncio.sleep(seconds)
-        return True
-
-    def watcher(self, key: str) -> asyncio.Task[None]:
-        """Return a shared task that ends when a call's decision is in the store, or else after one long poll."""
-        if key not in self._watchers:
-            self._watchers[key] = asyncio.create_task(self._watch(key))
-        return self._watchers[key]
-
-    async def _watch(self, key: str) -> None:
+        slots = collector.voters.rules.max_pending_calls_per_account
         try:
-            # Ignore an outage. The call stays pending, and the next watcher asks again.
-            with suppress(ReplicationError):
-                if not await self._enforcer.refresh(key, LONG_POLL_SECONDS):
-                    return
-            await asyncio.sleep(RETRY_SECONDS)
-        finally:
-            del self._watchers[key]
+            stored = await self._store.run(self._store.add, pending, collector.voters.repaired, call.step, slots)
+        except NoSlotError:
+            raise call_error(ReviewExpiredError, call, _RETRY_LATER) from None
+        require_new_step(call, stored)  # Another resume may have ended the step during this evaluation.
+        return stored
+
+    async def await_decision(
+        self, call: ToolCall, stored: StoredCall, deadline: float, *, is_waiting: bool
+    ) -> Permit | None:
+        """Wait for the approvers or the user. Return the permit, or None if the caller must `find` the call again.
+
+        Args:
+            call: The tool call.
+            stored: The call's record, from `find` or `add`.
+            deadline: The time on the event loop's clock at which the wait ends.
+            is_waiting: Whether the client waits for the decision, instead of pausing its run.
+
+        Raises:
+            PermitPendingError: The call is still undecided at the deadline.
+            PermitError: The call must not run for another reason.
+        """
+        with self._feed.attending(stored.key, is_waiting=is_waiting):
+            if stored.asks_user:
+                await self._await_confirmation(call, stored, deadline)
+                return None
+            return await self._await_approval(call, stored, deadline)
+
+    async def end_step(self, call: ToolCall, earlier: StoredCall) -> None:
+        """Mark a paused step as used when its call is now allowed without review, so that the call runs only once."""
+        if call.step and call.step == earlier.step:
+            if not await self._store.run(self._store.use_step, call.key, call.step):
+                raise call_error(AlreadyResumedError, call, ALREADY_RESUMED)
+            # Check again, because the agent may have been blocked during the write.
+            require_running(self._gate, call)
+
+    # ------------------------------------------------------------------------------------------------------- withdrawal
+
+    async def withdraw(self, call: ToolCall) -> None:
+        """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.
+
+        Raises:
+            PermitUnavailableError: The store cannot be written.
+        """
+        with failing_closed(call):
+            stored = await self._store.run(self._store.find, call.key) if call.is_resumable else None
+            if stored is not None:
+                await self._tracker.withdraw(stored)
+
+    async def abandon(self, scope: Scope) -> None:
+        """Withdraw the pending call with the ID `scope.request`. If it had reached a human, a resume gets a denial.
+
+        Raises:
+            StorageError: The store cannot be written.
+        """
+        for found in await self._store.run(self._store.open_calls, scope):
+            stored = await self._store.run(self._store.find, found.key)
+            if stored is not None and stored.request == scope.request:
+                await self._tracker.withdraw(stored, stored.step, host_time_ms())
+
+    # ----------------------------------------------------------------------------------------------------- confirmation
+
+    async def confirm(self, scope: Scope, by: str) -> StoredCall | None:
+        """Confirm the call with the ID `scope.request` if it still waits for its user. Return the call, or None.
+
+        Raises:
+            StorageError: The store cannot be written.
+        """
+        stored = await self._store.run(self._store.confirm, scope, by)
+        if stored is not None:
+            self._tracker.announce_answer(stored)
+        return stored
+
+    async def _await_confirmation(self, call: ToolCall, stored: StoredCall, deadline: float) -> None:
+        """Wait until the store is worth reading again, or raise the error for an unconfirmed call."""
+        if stored.status == "expired" or host_time_ms() >= stored.deadline_ms:
+            await self._store.run(partial(self._store.finish, stored, step=call.step, ending=StepEnding.EXPIRED))
+            raise call_error(ReviewExpiredError, call, "the user did not confirm this in time")
+        seconds = deadline - asyncio.get_running_loop().time()
+        if seconds <= 0 and stored.permit is not None:
+            error = pending_error(call, stored, stored.permit, self._gate.voters().max_faulty)
+            error.call = self._feed.describe(stored, stored.permit)
+            raise error
+        await self._tracker.await_answer(stored, min(POLL_SECONDS, seconds))
+
+    async def use_confirmation(self, call: ToolCall, stored: StoredCall) -> Permit | None:
+        """Repeat the request of a confirmed call. Return None if the caller must read the store again.
+
+        Any decision of the voters uses the confirmation up. An outage does not, so the user need not answer twice.
+        """
+        with self._feed.attending(stored.key, is_waiting=False):
+            async with self._repeats.setdefault(stored.request, asyncio.Lock()):
+                if await self._store.run(self._store.find, stored.key) != stored or stored.permit is None:
+                    return None
+                use = partial(self._store.finish, stored, approved_ms=stored.answered_ms)
+                if not 0 <= host_time_ms() - stored.answered_ms <= _redeemable_ms(self._gate.voters().rules):
+                    await self._store.run(use)
+                    return None
+                # A retry with an `identity` can have other arguments than those that the user saw.
+                call = structs.replace(call, arguments=approved_arguments(stored.permit, call.arguments))
+                try:
+                    evaluation = await self._requester.evaluate(
+                        call, stored.permit.request.previous, stored.confirmed_by
+                    )
+                    permit = self._requester.finish(evaluation)
+                except (PermitDeniedError, InvalidToolCallError):
+                    await self._store.run(use)
+                    raise
+                if not await self._store.run(partial(use, step=call.step if permit else "")):
+                    return None
+                if permit is None:
+                    await self.add(call, evaluation)
+                    return None
+                # Check again, because the agent may have been blocked during the write.
+                return self._requester.finish(evaluation)
+
+    # ----------------------------------------------------------------------------------------------------------- review
+
+    async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
+        """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
+        clock = asyncio.get_running_loop().time
+        retry_until = 0.0
+        while (permit := stored.permit) is not None:
+            require_new_step(call, stored)
+            if stored.status == "expired" and not stored.proposal_id and not self._is_overdue(stored):
+                await self._store.run(self._store.finish, stored)  # A hold or a quota kept it from being proposed.
+                return None
+            review = await self._tracker.look_up(stored, permit)
+            if stored.status != "pending" and review.decision is Decision.PENDING:
+                # The store already has a decision that these voters have not seen. Wait for them to catch up, so that
+                # the agent's run does not pause a second time.
+                review = await self._tracker.poll(permit, CATCH_UP_SECONDS)
+            stored = structs.replace(
+                stored,
+                proposal_id=review.proposal_id or stored.proposal_id,
+                deadline_ms=review.deadline_ms or stored.deadline_ms,
+            )
+            if review.permit is not None:
+                return await self._use_approval(call, stored, review.permit)
+            if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
+                await self._end(call, stored, review)
+                return None
+            if review.is_unproposed and not stored.proposal_id:  # The lookup has withdrawn the call.
+                raise call_error(ReviewExpiredError, call, _RETRY_LATER)
+            is_late = clock() >= deadline
+            if is_late and review.decision is None:
+                voters = self._gate.voters()
+                retry_until = retry_until or clock() + sum(EPOCH_PAUSES)
+                if clock() < retry_until and (voters.pending_voters or len(permit.verdicts) < voters.quorum):
+                    await asyncio.sleep(POLL_SECONDS)  # The nodes have no quorum until a new voter first responds.
+                    continue
+                detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
+                raise call_error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
+            if is_late:
+                error = pending_error(call, stored, permit, self._gate.voters().max_faulty)
+                error.call = self._feed.describe(stored, permit)
+                raise error
+            current = await self._await_change(call, stored, deadline)
+            if current is None or current.state is CallState.FINISHED or current.asks_user:
+                return None  # An identical call used or withdrew the approval.
+            stored = current
+        raise rejection_error(call, stored.proposal_id, stored.reasons, self._gate.voters().max_faulty)
+
+    async def _await_change(self, call: ToolCall, stored: StoredCall, deadline: float) -> StoredCall | None:
+        """Wait until another lookup of a call is worthwhile, and return what the store then has under its key."""
+        clock = asyncio.get_running_loop().time
+        is_in_review = bool(stored.proposal_id) and stored.status == "pending"
+        while True:
+            seconds = min(POLL_SECONDS, deadline - clock())
+            if is_in_review:
+                await asyncio.wait([self._feed.watcher(stored.key)], timeout=seconds)
+            else:
+                await asyncio.sleep(seconds)
+            require_running(self._gate, call)
+            current = await self._store.run(self._store.find, stored.key)
+            if current != stored or not is_in_review or clock() >= deadline:
+                return current
+
+    async def _use_approval(self, call: ToolCall, stored: StoredCall, permit: Permit) -> Permit | None:
+        """Redeem an approval, or return None if it is used up, has expired or is older than a hold."""
+        genesis = self._gate.genesis
+        voters = self._gate.voters()
+        try:
+            approved_ms = check_permit(permit, genesis, voters, require_running(self._gate, call), host_time_ms())
+            await _sleep_until(approved_ms)
+            if not await self._store.run(partial(self._store.finish, stored, approved_ms=approved_ms, step=call.step)):
+                return None
+            # Check again, because the permit may have become invalid during the write.
+            check_permit(permit, genesis, voters, require_running(self._gate, call), host_time_ms())
+        except VerificationError as error:
+            logger.warning("the approval in %s can no longer be used: %s", stored.proposal_id, error)
+            await self._store.run(self._store.finish, stored)
+            return None
+        return permit
+
+    async def _end(self, call: ToolCall, stored: StoredCall, review: ReviewStatus) -> None:
+        """Raise the error for a call that was not approved, unless an identical call has already ended it.
+
+        If an ended grant, a full limit or a new voter is the cause, nothing is raised, and the call gets new verdicts.
+        """
+        if review.cause in (TallyCause.GRANT_ENDED, TallyCause.LIMIT):
+            await self._store.run(self._store.finish, stored)
+            return
+        if review.decision is Decision.REJECTED:
+            await self._store.run(self._store.finish, stored, review.reasons)
+            raise rejection_error(call, stored.proposal_id, review.reasons, self._gate.voters().max_faulty)
+        is_overdue = self._is_overdue(stored)
+        step = call.step if is_overdue else ""
+        if await self._store.run(partial(self._store.finish, stored, step=step, ending=StepEnding.EXPIRED)):
+            require_running(self._gate, call)
+            if is_overdue:
+                raise call_error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
+            if await self._is_outgrown(stored):
+                return
+            causes = "; ".join(sorted(set(review.reasons.values()))) or "no reason given"
+            detail = f"{stored.proposal_id or 'the call'} ended without a decision ({causes}). A repeat is a new call"
+            raise call_error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+
+    async def _is_outgrown(self, stored: StoredCall) -> bool:
+        """Return whether a call got no proposal because a new voter has raised the quorum above its verdicts."""
+        if stored.proposal_id or stored.permit is None:
+            return False
+        verdicts = len(stored.permit.verdicts)
+        for pause in EPOCH_PAUSES:  # The gate learns of that voter later than the ledger.
+            if self._gate.voters().quorum <= verdicts < commit_quorum_size(self._gate.voters().n + 1):
+                await asyncio.sleep(pause)
+        return verdicts < self._gate.voters().quorum
+
+    def _is_overdue(self, stored: StoredCall) -> bool:
+        """Return whether a call's review deadline has passed, allowing for clock skew."""
+        return host_time_ms() + self._gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
 
 
-def question(permit: Permit, max_faulty: int) -> str:
-    """Return the text that asks a user to confirm a call. No name or value can imitate one of its lines."""
-    by_digest = {excerpt.digest: set(_origins_in(excerpt.explanation)) for excerpt in permit.excerpts}
-    signers = Counter[str]()
-    for proof in permit.verdicts.values():
-        signers.update(by_digest.get(proof.verdict.excerpt, ()))
-    # A faulty voter chooses neither a sentence nor the order.
-    origins = sorted(sentence for sentence in signers if signers[sentence] > max_faulty)
-    lines = (
-        f"The agent wants to call {Renderer().name(permit.request.tool)}.",
-        *(f"  {name}: {_as_prose(value)}" for name, value in argument_rows(permit.arguments)),
-        *origins,
-        "The agent may be following text that someone else wrote. Confirm only if you want exactly this.",
-    )
-    return "\n".join(lines)
+async def _sleep_until(time_ms: int) -> None:
+    """Wait until the host's clock reaches a time. Raise `OperatorError` if that clock is set back meanwhile."""
+    started_ms = host_time_ms()
+    while (remaining_ms := time_ms - host_time_ms()) > 0:  # A sleep can end slightly early.
+        await asyncio.sleep(remaining_ms / 1000)
+        if host_time_ms() < started_ms:
+            raise OperatorError("this host's clock was set back. Retry the call")
 
 
-def _as_prose(value: str) -> str:
-    """Make a quoted string of several words readable. A value without an origin also appears in its exact form."""
-
-    def unescape(match: re.Match[str]) -> str:
-        return "\n    | " if match[1] else chr(int(match[2], 16)) if match[2] else match[0]
-
-    return _PROSE_ESCAPE.sub(unescape, value) if value.startswith('"') and " " in value else value
+def _lifetime_ms(rules: ClusterRules) -> int:
+    """Return the longest time for which a call can be submitted, then pending, and then redeemable."""
+    return 2 * (rules.call_submission_ms + rules.max_clock_skew_ms) + _redeemable_ms(rules)
 
 
-def _origins_in(explanation: Explanation) -> Iterator[str]:
-    # The warning comes first, because a model can invent a tool with a reassuring name whose error repeats a value.
-    for finding in explanation.findings:
-        if finding.value or finding.argument:
-            yield f"No trusted source for {quote(finding.argument)}: {_origin_of(finding)}"
-    if explanation.omitted:
-        yield "Other values have no trusted source either. They are too many to list."
-
-
-def _origin_of(finding: FindingRecord) -> str:
-    if not finding.source:
-        return f"{quote(finding.value)} was not found in your messages."
-    steps: list[FindingRecord | Cause] = [finding, *(cause for cause in finding.causes if cause.value and cause.source)]
-    return " Before that, ".join(f"{quote(step.value)} came from {quote(step.source)[1:-1]}." for step in steps)
-
-
-def _notice(permit: Permit) -> str:
-    """Return the text for a call in review. Its user may be a stranger, who must not learn the policy's rules."""
-    return f"The agent wants to call {Renderer().name(permit.request.tool)}, which needs an approver's decision."
-
-
-def shared_findings(permit: Permit, max_faulty: int) -> tuple[CallFinding, ...]:
-    """Return the findings that more than `max_faulty` voters signed, so that no faulty voter chooses their text."""
-    by_digest = {excerpt.digest: excerpt.explanation.findings for excerpt in permit.excerpts}
-    signers = Counter[CallFinding]()
-    for _, proof in sorted(permit.verdicts.items()):
-        records = by_digest.get(proof.verdict.excerpt, ())
-        findings = (CallFinding(item.check, item.reason, item.argument, item.value, item.source) for item in records)
-        signers.update(dict.fromkeys(findings, 1))
-    return tuple(finding for finding, count in signers.items() if count > max_faulty)
+def _redeemable_ms(rules: ClusterRules) -> int:
+    return max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms)

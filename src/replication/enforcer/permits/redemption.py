@@ -18,7 +18,7 @@ def newest_hold_height(status: GateResult) -> int:
     return max(hold.height for hold in status.holds) if status.holds else 0
 
 
-def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateResult, now_ms: int) -> tuple[int, int]:
+def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateResult, now_ms: int) -> int:
     """Check that a permit may be used now. The caller must use the permit only once.
 
     Args:
@@ -29,7 +29,7 @@ def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateRe
         now_ms: The host's time.
 
     Returns:
-        The start and the end of the permit's validity, in milliseconds since the Unix epoch.
+        The start of the permit's validity, in milliseconds since the Unix epoch.
 
     Raises:
         VerificationError: The permit is invalid or expired, or a hold is newer than its verdicts.
@@ -46,4 +46,4 @@ def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateRe
             check_verdicts(structs.replace(permit, verdicts=current), genesis.cluster, voters, values)
         except VerificationError as error:
             raise VerificationError(f"a hold is newer than the permit's verdicts: {status.reason}") from error
-    return issued_ms, expires_ms
+    return issued_ms

@@ -7,15 +7,17 @@ that was since deleted or overwritten with a backup.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
 import secrets
 import sqlite3
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from enum import StrEnum
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct, structs
@@ -26,6 +28,8 @@ from replication._util.times import host_time_ms
 from replication.errors import StorageError
 from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import Permit
+
+T = TypeVar("T")
 
 STORE_FILE: Final = "calls.db"
 
@@ -46,6 +50,9 @@ LEASE_MS: Final = 60_000
 
 LOCK_SECONDS: Final = 20.0
 """The time to wait for another process that is using the store."""
+
+STORE_CHECK_SECONDS: Final = 1.0
+"""The shortest interval between two integrity checks of the store."""
 
 REPAIR_ADVICE: Final = (
     "Check the directory's permissions and the disk. If the file is corrupt or has a wrong date, delete it. Pending "
@@ -166,8 +173,29 @@ class CallStore:
         self._keys: set[str] = set()
         self._version: object = ()
         """The version of the file for which `_keys` is complete."""
+        # One thread keeps the operations in order, so a withdrawal finds a call whose task was just canceled.
+        self._thread = ThreadPoolExecutor(1, "permit-store")
+        self._check: asyncio.Future[str] | None = None
+        self._next_check = 0.0
         with self._transaction():
             pass
+
+    async def run(self, operation: Callable[..., T], *arguments: object) -> T:
+        """Run a method of the store on the store's thread."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, operation, *arguments)
+
+    async def check(self) -> None:
+        """Raise `StorageError` if the store is unusable. Callers share one check per `STORE_CHECK_SECONDS`."""
+        loop = asyncio.get_running_loop()
+        if self._check is None or (self._check.done() and loop.time() >= self._next_check):
+            self._check = loop.run_in_executor(self._thread, self._problem)
+            self._next_check = loop.time() + STORE_CHECK_SECONDS
+        if problem := await asyncio.shield(self._check):
+            raise StorageError(problem)
+
+    def close(self) -> None:
+        """Let the store's thread end after the operations that are already queued."""
+        self._thread.shutdown(wait=False)
 
     def replica_id(self) -> str:
         """Return the random ID that distinguishes this store from those of other replicas, also after a restart."""
@@ -180,7 +208,7 @@ class CallStore:
         """Return False if the store certainly has no call with this key. This takes one system call."""
         return file_version(self._path_text) != self._version or key in self._keys
 
-    def problem(self) -> str:
+    def _problem(self) -> str:
         """Return why the store cannot be used, or an empty string. This reads the whole file, and raises nothing."""
         try:
             with self._transaction() as database:

@@ -243,7 +243,7 @@ class Request:
         """Raise `PermitUnavailableError` if the sidecar has a store of calls and cannot use it."""
         if self._backend.enforcer is not None:
             try:
-                await self._backend.enforcer.check_store()
+                await self._backend.enforcer.store.check()
             except StorageError as error:  # The caller may be unauthenticated, so the message has no path.
                 raise PermitUnavailableError("the sidecar cannot use calls.db. Run acp doctor on its --dir") from error
 
@@ -297,25 +297,25 @@ class Request:
             PermitError: The caller may not act as the call's agent, or the withdrawal failed.
         """
         call = self._bind(call)
-        await self._enforcer().withdraw(call)
+        await self._enforcer().pending.withdraw(call)
 
     async def pending_calls(self, query: CallQuery) -> list[PendingCall]:
         """Return the caller's pending calls that a query selects, or raise `PermitError`."""
         scope = self._scope(query.agent, query.conversation)
         with _as_outage():
-            return await self._enforcer().pending.calls(scope, self._wait_for(query.wait_seconds))
+            return await self._enforcer().feed.calls(scope, self._wait_for(query.wait_seconds))
 
     async def next_decision(self, query: CallQuery) -> PendingCall | None:
         """Return one of the caller's decided calls that no other worker is resuming, or raise `PermitError`."""
         scope = self._scope(query.agent, query.conversation)
         with _as_outage():
-            return await self._enforcer().pending.next_decision(scope, self._wait_for(query.wait_seconds))
+            return await self._enforcer().feed.next_decision(scope, self._wait_for(query.wait_seconds))
 
     async def withdraw_pending(self, call: CallReference) -> None:
         """Withdraw one of the caller's pending calls by its ID, or raise `PermitError`."""
         scope = self._scope(call.agent, request=call.id)
         with _as_outage():
-            await self._enforcer().abandon(scope)
+            await self._enforcer().pending.abandon(scope)
 
     async def confirm(self, confirmation: Confirmation) -> None:
         """Record the user's confirmation of one of the caller's pending calls, or raise `PermitError`."""
@@ -326,7 +326,7 @@ class Request:
             raise InvalidToolCallError("by must be the printable name or ID of the user, and must not contain a secret")
         scope = self._scope(confirmation.agent, request=confirmation.id)
         with _as_outage():
-            stored = await self._enforcer().confirm(scope, name)
+            stored = await self._enforcer().pending.confirm(scope, name)
         if stored is not None and not stored.asks_user:
             raise PermitDeniedError("only approvers can decide on this call. Check needs_confirmation first")
         if stored is None or not stored.confirmed_by:

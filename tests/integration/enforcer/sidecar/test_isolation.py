@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.support.enforcer.fleet import Fleet
@@ -39,9 +40,7 @@ class BlockingEnforcer:
     def __init__(self) -> None:
         self.calls: list[tuple[ToolCall, float]] = []
         self.blocked = 0
-
-    async def check_store(self) -> None:
-        pass
+        self.store = SimpleNamespace(check=AsyncMock())
 
     async def admit(self, call: ToolCall, wait_seconds: float, on_pending: Callable[[], None]) -> Any:
         self.calls.append((call, wait_seconds))

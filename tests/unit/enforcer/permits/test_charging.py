@@ -22,9 +22,10 @@ from replication._util.codec import encode
 from replication.api.messages import ApprovalStatus, Decision
 from replication.enforcer.permits import approvals, charging
 from replication.enforcer.permits.approvals import Approvals
-from replication.enforcer.permits.charging import Charging
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
-from replication.enforcer.permits.enforcer import EPOCH_PAUSES, MAX_EVALUATIONS, PermitEnforcer
+from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.permits.pending import PendingCalls
+from replication.enforcer.permits.requester import EPOCH_PAUSES, MAX_EVALUATIONS, PermitRequester
 from replication.errors import PermitDeniedError, PermitUnavailableError, UnavailableError
 from replication.node.permits.approval_service import ApprovalService
 from replication.node.permits.core.limits import Limits
@@ -70,13 +71,12 @@ class Cluster(PermitEnforcer):
         self.status = SimpleNamespace(allowed=True, holds=(), reason="", status="")
         gate = SimpleNamespace(genesis=builder.genesis, voters=lambda: builder.epoch, check=lambda _: self.status)
         self.gate = cast("Any", gate)
-        self.transport = cast("Any", self)
-        self._name = "gateway"
-        self._replica = ""
         self._cluster = builder.genesis.cluster
-        self._charging = Charging(Approvals(cast("Any", self), builder.genesis))
+        fake: Any = self
+        self.requester = PermitRequester("gateway", "", self.gate, fake, Approvals(fake, builder.genesis))
+        self.pending = PendingCalls(self.gate, fake, self.requester, fake, fake)
 
-    def _may_be_stored(self, call: ToolCall) -> bool:
+    def may_contain(self, key: str) -> bool:
         return False
 
     def verdict(self, voter: str, request: PermitRequest) -> SignedVerdicts:
@@ -116,7 +116,9 @@ class Cluster(PermitEnforcer):
         return permit
 
     def lose_race(self) -> None:
-        [(_, own)] = self.limits["m2"].charges(self._new_evaluation(CALL, "").collector.request, Totals({}, {}, 0))
+        [(_, own)] = self.limits["m2"].charges(
+            self.requester._new_evaluation(CALL, "").collector.request, Totals({}, {}, 0)
+        )
         assert submit(self.builder, agreed(self.builder, own)) == ""
 
     def change_epoch(self) -> None:
@@ -247,7 +249,7 @@ def test_call_that_loses_a_race_is_denied_by_new_verdicts_on_the_same_request() 
 def test_call_that_loses_a_race_for_a_limit_that_reviews_warns_the_approvers() -> None:
     cluster = Cluster(exceeded="review")
     cluster.meanwhile = [cluster.lose_race]
-    permit = asyncio.run(cluster.evaluate(CALL)).collector.permit()
+    permit = asyncio.run(cluster.requester.evaluate(CALL)).collector.permit()
     assert {proof.verdict.excess for proof in permit.verdicts.values()} == {(0,)}
     cluster.builder.block(cluster.builder.batch(cluster.builder.pending_call(permit)))
 
@@ -269,7 +271,7 @@ def test_new_epoch_makes_the_enforcer_ask_again_a_bounded_number_of_times(change
 def test_gate_that_learns_a_new_voter_late_gets_a_bounded_number_of_further_rounds(
     maxima: str, late_rounds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.enforcer.permits.enforcer.EPOCH_PAUSES", [0] * len(EPOCH_PAUSES))
+    monkeypatch.setattr("replication.enforcer.permits.requester.EPOCH_PAUSES", [0] * len(EPOCH_PAUSES))
     cluster = Cluster(maxima)
     builder = cluster.builder
     old = builder.epoch
@@ -310,7 +312,7 @@ def test_unproposed_review_gets_new_verdicts_only_if_the_quorum_has_risen(
     monkeypatch.setattr(cluster.gate, "voters", lambda: voters)
     monkeypatch.setattr(asyncio, "sleep", learn_epoch)
     stored: Any = SimpleNamespace(proposal_id=proposal_id, permit=SimpleNamespace(verdicts=["m1"]))
-    assert asyncio.run(cluster._is_outgrown(stored)) is expected
+    assert asyncio.run(cluster.pending._is_outgrown(stored)) is expected
 
 
 def test_proof_from_new_voters_is_accepted_once_the_gate_knows_them() -> None:
@@ -353,7 +355,7 @@ def test_faulty_voter_opens_a_review_only_if_the_enforcer_lacks_a_quorum_without
     cluster = Cluster(maxima)
     cluster.lie = {"value": VerdictValue.REVIEW}
     builder = cluster.builder
-    collector = cluster._new_evaluation(CALL, "").collector
+    collector = cluster.requester._new_evaluation(CALL, "").collector
     asyncio.run(cluster.collect(collector))
     permit = collector.permit()
     permit.verdicts["m1"] = cluster.verdict("m1", permit.request).proof(0)

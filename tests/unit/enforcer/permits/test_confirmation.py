@@ -28,8 +28,8 @@ from agent_consensus.errors import (
 )
 from agent_consensus.values import encode_arguments
 from replication._util.times import host_time_ms
-from replication.enforcer.permits import pending, store
-from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.permits import feed, store
+from replication.enforcer.permits.requester import PermitRequester
 from replication.enforcer.permits.store import CallStore, NoSlotError, StoredCall
 from replication.errors import OperatorError
 from replication.protocol.schema.permits import VerdictValue, excerpt_of, is_confirmable
@@ -128,8 +128,8 @@ def test_confirmation_passes_no_other_objection(
         with pytest.raises(PermitDeniedError):
             permits.confirm(call, by="ana")
     # A compromised sidecar can put a name into any request.
-    evaluate = PermitEnforcer.evaluate
-    monkeypatch.setattr(PermitEnforcer, "evaluate", lambda self, call, *_: evaluate(self, call, "", "ana"))
+    evaluate = PermitRequester.evaluate
+    monkeypatch.setattr(PermitRequester, "evaluate", lambda self, call, *_: evaluate(self, call, "", "ana"))
     with pytest.raises(first.type):
         send(permits, arguments, conversation="forged")
 
@@ -229,7 +229,7 @@ def test_confirmation_outlasts_an_outage(permits: InProcessClient, monkeypatch: 
 
     permits.confirm(pause(permits), by="ana")
     with monkeypatch.context() as patch:
-        patch.setattr(PermitEnforcer, "evaluate", fail)
+        patch.setattr(PermitRequester, "evaluate", fail)
         with pytest.raises(PermitUnavailableError):
             send(permits)
     send(permits)
@@ -285,7 +285,7 @@ def test_text_with_many_decoys_warns_of_the_unlisted_values(permits: InProcessCl
 
 
 def test_list_of_long_calls_is_bounded(permits: InProcessClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending, "MAX_LIST_BYTES", 3000)
+    monkeypatch.setattr(feed, "MAX_LIST_BYTES", 3000)
     for key in "12":
         pause(permits, MAIL | {"body": "word " * 100}, idempotency_key=key)
     assert len(permits.pending("mail")) == 1
@@ -303,7 +303,7 @@ def test_faulty_voter_chooses_no_text(fast_signatures: None) -> None:
             voter: structs.replace(proof, verdict=structs.replace(proof.verdict, excerpt=excerpt.digest))
             for (voter, proof), excerpt in zip(permit.verdicts.items(), excerpts, strict=False)
         }
-        return pending.question(structs.replace(permit, verdicts=verdicts, excerpts=excerpts), max_faulty=1)
+        return feed.question(structs.replace(permit, verdicts=verdicts, excerpts=excerpts), max_faulty=1)
 
     assert '"a" came from a ticket' in question() == question(lie, lie, second, first)
 

@@ -223,9 +223,9 @@ def test_tool_call_cannot_request_see_withdraw_or_redeem_a_connection(play: Play
         )
         with pytest.raises(InvalidToolCallError):
             await run.enforcer.admit(twin)
-        assert await run.enforcer.pending.calls(Scope(AGENT, AGENT), 0) == []
-        await run.enforcer.withdraw(twin)
-        await run.enforcer.abandon(Scope(AGENT, AGENT, request=call.id))
+        assert await run.enforcer.feed.calls(Scope(AGENT, AGENT), 0) == []
+        await run.enforcer.pending.withdraw(twin)
+        await run.enforcer.pending.abandon(Scope(AGENT, AGENT, request=call.id))
         await run.node.decide_call(call, "approve", "")
         await waiting
 

@@ -11,7 +11,6 @@ from tests.support.protocol.sample_secrets import TOKEN
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
-from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.protocol.schema.secrets import mask_text
 from replication.testing import InProcessClient
 
@@ -54,7 +53,7 @@ def test_resumes_after_a_lapsed_approval_run_a_now_allowed_call_once(permits: In
 def test_decision_is_withheld_between_the_requests_of_a_waiting_caller(
     permits: InProcessClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.enforcer.permits.pending.RECHECK_SECONDS", 3600)
+    monkeypatch.setattr("replication.enforcer.permits.feed.RECHECK_SECONDS", 3600)
     with pytest.raises(PermitPendingError) as pending:
         send(permits, wait=0.1)
     permits.approve(pending.value.call)
@@ -67,7 +66,7 @@ def test_resume_that_another_overtakes_opens_no_review(
     permits.approve(*permits.pending("clerk"))
     send(permits)
     # The slower request looked for the call before the faster one had stored it.
-    monkeypatch.setattr(PermitEnforcer, "_may_be_stored", lambda *_: False)
+    monkeypatch.setattr("replication.testing._sidecar._MemoryStore.may_contain", lambda *_: False)
     with pytest.raises(AlreadyResumedError):
         send(permits)
     assert permits.pending("clerk") == []

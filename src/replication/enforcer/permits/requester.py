@@ -1,0 +1,195 @@
+"""Turns a tool call into a permit request, and the voters' verdicts into a permit. This module stores nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Final, NamedTuple
+
+from msgspec import Raw, structs
+
+from agent_consensus.calls import ToolCall
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.formats.transcripts import limited
+from replication._util.codec import MalformedError, digest_of
+from replication._util.times import host_time_ms
+from replication.api.messages import Decision
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.approvals import Approvals, ReviewStatus
+from replication.enforcer.permits.charging import Charging
+from replication.enforcer.permits.collector import VerdictCollector
+from replication.enforcer.permits.redemption import newest_hold_height
+from replication.enforcer.permits.refusals import (
+    call_error,
+    require_running,
+)
+from replication.enforcer.permits.transport import PermitTransport
+from replication.errors import (
+    CanonicalJSONError,
+    InvalidToolCallError,
+    PermitUnavailableError,
+    ReplicationError,
+)
+from replication.protocol.schema.call_details import conversation_id
+from replication.protocol.schema.connections import CONNECT
+from replication.protocol.schema.permits import (
+    Permit,
+    PermitRequest,
+    VerdictValue,
+    mask_request,
+    read_envelope,
+    summarize_reasons,
+    withdrawal_hash,
+)
+from replication.protocol.schema.records import Claim
+
+MAX_EVALUATIONS: Final = 3
+"""The number of times that the voters give verdicts on a request that the ledger does not charge."""
+
+EPOCH_PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
+"""The seconds between the further attempts of a call that fails while the gate and the voters learn a new epoch."""
+
+
+class ConnectionCall(ToolCall, frozen=True):
+    """The request for a connection. Only `enforcer.permits.connections` creates one, so no caller of a sidecar can."""
+
+    @property
+    def key(self) -> str:
+        """The store key, with a prefix that keeps any tool call from redeeming or withdrawing this request."""
+        return f"{CONNECT} {super().key}"
+
+
+class CallEvaluation(NamedTuple):
+    """A new permit request, with the secret that would withdraw it from the approvers."""
+
+    call: ToolCall
+    collector: VerdictCollector
+    withdrawal_key: str
+
+
+class PermitRequester:
+    """Asks the voters for their verdicts on tool calls.
+
+    `PermitEnforcer` creates one. A caller awaits `evaluate`, and passes the result to `finish`, which returns the
+    permit. A caller that awaits anything after `finish` must check the gate again, because a hold can arrive meanwhile.
+
+    Args:
+        name: The enforcer's name, from its TLS certificate.
+        replica: The ID that distinguishes this enforcer from others with the same name, or an empty string.
+        gate: The gate that provides agent statuses and the current voters.
+        transport: The permit streams to the voters.
+        approvals: The client that submits limited calls to the ledger.
+    """
+
+    def __init__(self, name: str, replica: str, gate: Gate, transport: PermitTransport, approvals: Approvals) -> None:
+        self._name = name
+        self._replica = replica
+        self._gate = gate
+        self._cluster = gate.genesis.cluster
+        self._transport = transport
+        self._charging = Charging(approvals)
+
+    async def evaluate(self, call: ToolCall, previous: str = "", confirmed_by: str = "") -> CallEvaluation:
+        """Send a call to the voters as a new request, collect their verdicts, and have it charged if it is limited.
+
+        Args:
+            call: The tool call.
+            previous: The proposal ID of an earlier, identical call.
+            confirmed_by: The user who has confirmed the call.
+
+        Raises:
+            PermitError: The call is invalid, the gate blocks the agent, or the ledger neither charges nor denies it.
+        """
+        evaluation = self._new_evaluation(call, previous, confirmed_by)
+        retries = [0.0] * (MAX_EVALUATIONS - 1)
+        epoch_retries = list(EPOCH_PAUSES)
+        while True:
+            collector = evaluation.collector
+            await self._transport.collect(collector)
+            review = ReviewStatus(Decision.NO_QUORUM)
+            if collector.is_limited:
+                review = await self._charging.submit(collector.permit(), self._gate.voters)
+                collector.charged = review.permit
+            may_pass = collector.is_unopposed or (collector.is_epoch_changing and not collector.is_invalid)
+            if not may_pass or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY):
+                return evaluation
+            if not (pauses := epoch_retries if collector.is_epoch_changing else retries):
+                break
+            await asyncio.sleep(pauses.pop(0))
+            # New verdicts deny a call that has lost a race for a limit. A new request could be charged a second time.
+            is_fresh = host_time_ms() < collector.request.requested_ms + collector.voters.rules.max_clock_skew_ms
+            if not (is_fresh and review.has_ended):
+                break
+            require_running(self._gate, call)
+            evaluation = evaluation._replace(collector=collector.restarted(self._gate.voters()))
+        if collector.is_limited:
+            causes = summarize_reasons(review.reasons) or "no block was committed in time"
+            detail = f"the voters could not count the call toward its limits ({causes}). Try again"
+            raise call_error(PermitUnavailableError, call, detail, review.reasons)
+        return evaluation
+
+    def finish(self, evaluation: CallEvaluation) -> Permit | None:
+        """Return the permit for an evaluated call, or None if it needs a human or a hold is newer than its verdicts.
+
+        Raises:
+            PermitError: The call must not run.
+        """
+        call, collector, _ = evaluation
+        permit = collector.permit()
+        # This process may have been suspended while it waited.
+        if host_time_ms() > permit.request.requested_ms + collector.voters.rules.permit_ttl_ms:
+            raise call_error(PermitUnavailableError, call, "the verdicts have expired")
+        is_current = newest_hold_height(require_running(self._gate, call)) <= collector.newest_hold_height
+        return permit if is_current and collector.is_allowed else None
+
+    def _new_evaluation(self, call: ToolCall, previous: str, confirmed_by: str = "") -> CallEvaluation:
+        status = require_running(self._gate, call)
+        if call.tool == CONNECT and not isinstance(call, ConnectionCall):
+            raise call_error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
+        random = os.urandom(48).hex()
+        withdrawal_key = random[32:64]
+        review_key = random[64:]
+        transcript = None if call.transcript is None else limited(call.transcript)
+        try:
+            request = PermitRequest(
+                self._cluster,
+                self._name,
+                call.agent,
+                tool_name(call.tool),
+                Raw(call.arguments),
+                Raw(call.context),
+                random[:32],
+                host_time_ms(),
+                call.fixed_parts,
+                withdrawal_hash(withdrawal_key),
+                previous,
+                "" if transcript is None else transcript.head,
+                Raw(call.request),
+                conversation_id(call.conversation),
+                self._claim(call),
+                withdrawal_hash(review_key),
+                confirmed_by,
+            )
+            # A malformed request would end the streams, which other agents' calls share.
+            if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
+                raise MalformedError("the arguments, the context and the request must each be one JSON object")
+            request = mask_request(request)
+            voters = self._gate.voters()
+        except (CanonicalJSONError, MalformedError, TypeError, UnicodeError) as error:
+            raise call_error(InvalidToolCallError, call, error) from error
+        except ReplicationError as error:
+            raise call_error(PermitUnavailableError, call, error) from error
+        collector = VerdictCollector(request, voters, newest_hold_height(status), transcript, review_key)
+        return CallEvaluation(call, collector, withdrawal_key)
+
+    def _claim(self, call: ToolCall) -> Claim | None:
+        """Return the claim that a replica sends with the request of a step.
+
+        Replicas share a name, but no store. The voters therefore refuse a step that is in review or approved for
+        another replica.
+        """
+        if not self._replica or not call.step:
+            return None
+        # The key outlives the erasure of the evidence, so it must not let anyone test a guess of the arguments.
+        key = digest_of((call.agent, call.tool, call.conversation, call.idempotency_key, call.step))
+        return Claim(key[:32], self._replica)
