@@ -275,7 +275,7 @@ class VerdictCollector:
     def _error(self, kind: type[PermitError], causes: dict[str, str]) -> PermitError:
         request = self.request
         error = permit_error(kind, request.agent, request.tool, summarize_reasons(causes), reasons=self.reasons)
-        error.checks = shared_checks(self._checks, self.voters.max_faulty)
+        error.checks = shared_texts(self._checks, self.voters.max_faulty)
         return error
 
 
@@ -285,9 +285,9 @@ def checks_of(verdict: PermitVerdict, by_excerpt: Mapping[str, tuple[str, ...]])
     return causes.union(by_excerpt.get(verdict.excerpt, ())[:MAX_CHECKS])
 
 
-def shared_checks(names: Iterable[str], max_faulty: int) -> tuple[str, ...]:
-    """Return the names that more than `max_faulty` voters gave, so that no faulty voter writes into a trace."""
-    return tuple(sorted(name for name, count in Counter(names).items() if count > max_faulty))
+def shared_texts(texts: Iterable[str], max_faulty: int) -> tuple[str, ...]:
+    """Return the texts that more than `max_faulty` voters gave. No faulty voter chooses a text or their order."""
+    return tuple(sorted(text for text, count in Counter(texts).items() if count > max_faulty))
 
 
 class OpenRequests:

@@ -112,8 +112,7 @@ class PermitEnforcer:
                 if stored is None or stored.state is CallState.FINISHED:
                     evaluation = await self.requester.evaluate(call, stored.proposal_id if stored else "")
                     if (permit := self.requester.finish(evaluation)) is not None:
-                        if stored is not None:
-                            await self.pending.end_step(call, stored)
+                        await self.pending.end_step(call, stored)
                         return permit  # The voters have allowed the call. The rest is for calls that need a human.
                     if not call.is_resumable:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))

@@ -22,6 +22,7 @@ from agent_consensus.pending import CallFinding, PendingCall
 from agent_consensus.protocol import MAX_LIST_BYTES
 from replication._util.tasks import cancel_all
 from replication.enforcer.gate.gate import Gate
+from replication.enforcer.permits.collector import shared_texts
 from replication.enforcer.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.enforcer.permits.tracker import CallTracker
 from replication.errors import ReplicationError
@@ -167,15 +168,11 @@ class PendingCallFeed:
 def question(permit: Permit, max_faulty: int) -> str:
     """Return the text that asks a user to confirm a call. No name or value can imitate one of its lines."""
     by_digest = {excerpt.digest: set(_origins_in(excerpt.explanation)) for excerpt in permit.excerpts}
-    signers = Counter[str]()
-    for proof in permit.verdicts.values():
-        signers.update(by_digest.get(proof.verdict.excerpt, ()))
-    # A faulty voter chooses neither a sentence nor the order.
-    origins = sorted(sentence for sentence in signers if signers[sentence] > max_faulty)
+    origins = (origin for proof in permit.verdicts.values() for origin in by_digest.get(proof.verdict.excerpt, ()))
     lines = (
         f"The agent wants to call {Renderer().name(permit.request.tool)}.",
         *(f"  {name}: {_as_prose(value)}" for name, value in argument_rows(permit.arguments)),
-        *origins,
+        *shared_texts(origins, max_faulty),
         "The agent may be following text that someone else wrote. Confirm only if you want exactly this.",
     )
     return "\n".join(lines)

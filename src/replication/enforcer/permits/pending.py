@@ -169,9 +169,9 @@ class PendingCalls:
                 return None
             return await self._await_approval(call, stored, deadline)
 
-    async def end_step(self, call: ToolCall, earlier: StoredCall) -> None:
+    async def end_step(self, call: ToolCall, earlier: StoredCall | None) -> None:
         """Mark a paused step as used when its call is now allowed without review, so that the call runs only once."""
-        if call.step and call.step == earlier.step:
+        if earlier is not None and call.step and call.step == earlier.step:
             if not await self._store.run(self._store.use_step, call.key, call.step):
                 raise call_error(AlreadyResumedError, call, ALREADY_RESUMED)
             # Check again, because the agent may have been blocked during the write.
@@ -221,9 +221,9 @@ class PendingCalls:
             raise call_error(ReviewExpiredError, call, "the user did not confirm this in time")
         seconds = deadline - asyncio.get_running_loop().time()
         if seconds <= 0 and stored.permit is not None:
-            error = pending_error(call, stored, stored.permit, self._gate.voters().max_faulty)
-            error.call = self._feed.describe(stored, stored.permit)
-            raise error
+            raise pending_error(
+                call, stored, stored.permit, self._gate.voters().max_faulty, self._feed.describe(stored, stored.permit)
+            )
         await self._tracker.await_answer(stored, min(POLL_SECONDS, seconds))
 
     async def use_confirmation(self, call: ToolCall, stored: StoredCall) -> Permit | None:
@@ -295,9 +295,9 @@ class PendingCalls:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise call_error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
             if is_late:
-                error = pending_error(call, stored, permit, self._gate.voters().max_faulty)
-                error.call = self._feed.describe(stored, permit)
-                raise error
+                raise pending_error(
+                    call, stored, permit, self._gate.voters().max_faulty, self._feed.describe(stored, permit)
+                )
             current = await self._await_change(call, stored, deadline)
             if current is None or current.state is CallState.FINISHED or current.asks_user:
                 return None  # An identical call used or withdrew the approval.

@@ -12,12 +12,13 @@ from typing import Final
 
 from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall, permit_error
 from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.pending import PendingCall
 from agent_consensus.results import AgentStatus
 from replication._util.limits import truncate_text
 from replication._util.times import host_time_ms
 from replication.consensus.approval import APPROVER
 from replication.enforcer.gate.gate import Gate, GateResult
-from replication.enforcer.permits.collector import checks_of, shared_checks
+from replication.enforcer.permits.collector import checks_of, shared_texts
 from replication.enforcer.permits.store import (
     CallState,
     StepEnding,
@@ -96,7 +97,9 @@ def require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
     raise call_error(PermitDeniedError, call, "the call was withdrawn from review")
 
 
-def pending_error(call: ToolCall, stored: StoredCall, permit: Permit, max_faulty: int) -> PermitPendingError:
+def pending_error(
+    call: ToolCall, stored: StoredCall, permit: Permit, max_faulty: int, shown: PendingCall
+) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
     detail = "the user must confirm it in the application" if stored.asks_user else f"pending as {stored.proposal_id}"
     if shared := _shared_reasons(stored.reasons, max_faulty):
@@ -106,7 +109,8 @@ def pending_error(call: ToolCall, stored: StoredCall, permit: Permit, max_faulty
     )
     by_excerpt = {excerpt.digest: excerpt.checks for excerpt in permit.excerpts}
     names = (name for proof in permit.verdicts.values() for name in checks_of(proof.verdict, by_excerpt))
-    error.checks = shared_checks(names, max_faulty)
+    error.checks = shared_texts(names, max_faulty)
+    error.call = shown
     return error
 
 

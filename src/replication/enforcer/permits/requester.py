@@ -85,7 +85,6 @@ class PermitRequester:
         self._name = name
         self._replica = replica
         self._gate = gate
-        self._cluster = gate.genesis.cluster
         self._transport = transport
         self._charging = Charging(approvals)
 
@@ -152,7 +151,7 @@ class PermitRequester:
         transcript = None if call.transcript is None else limited(call.transcript)
         try:
             request = PermitRequest(
-                self._cluster,
+                self._gate.genesis.cluster,
                 self._name,
                 call.agent,
                 tool_name(call.tool),

@@ -284,25 +284,28 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     counted = agreeing({voter: verdicts[voter][0] for voter in verdicts.keys() & set(epoch.ids)}, epoch.max_faulty)
     values = [item.value for item in shown if item.voter in counted]
     outcome = _BY_VERDICT[combined_verdict(values, epoch.n, epoch.quorum)]
-    outvoted = _outvoted(shown, outcome)
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
-    is_confirmed = len(shown) > epoch.max_faulty
-    call = LoggedCall(
-        request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed
-    )
     codes = ((item.value, item.code) for item in shown if item.voter in counted)
     claims = Counter(item.reason for item in shown if item.code is VerdictCode.CONFIRMED)
-    call = replace(
-        call,
-        is_confirmable=is_confirmable(codes, epoch.quorum, epoch.max_faulty),
-        confirmation=next((reason for reason, count in claims.items() if count > epoch.max_faulty), ""),
-    )
-    if any(verdict.value is VerdictValue.LIMITED for verdict, _ in verdicts.values()):
-        call = replace(call, is_limited=True)
     # Byzantine voters alone can neither attribute a refused request to an agent, nor take a call away from its agent.
     authorized = sum(not verdict.is_unauthorized for verdict, _ in verdicts.values())
     is_attributed = authorized == len(verdicts) or authorized > epoch.max_faulty
-    return call if is_attributed else replace(call, agent="", claimed_agent=agent)
+    return LoggedCall(
+        request=request,
+        requested_ms=requested_ms,
+        enforcer=enforcer,
+        agent=agent if is_attributed else "",
+        claimed_agent="" if is_attributed else agent,
+        tool=tool,
+        outcome=outcome,
+        verdicts=shown,
+        outvoted=_outvoted(shown, outcome),
+        is_shadow=is_shadow,
+        is_confirmed=len(shown) > epoch.max_faulty,
+        is_limited=any(verdict.value is VerdictValue.LIMITED for verdict, _ in verdicts.values()),
+        is_confirmable=is_confirmable(codes, epoch.quorum, epoch.max_faulty),
+        confirmation=next((reason for reason, count in claims.items() if count > epoch.max_faulty), ""),
+    )
 
 
 def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[LoggedCall]:
