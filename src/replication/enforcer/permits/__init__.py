@@ -1,7 +1,18 @@
-"""The enforcer, with which the sidecar requests permits from the voters.
+"""The enforcer, with which the sidecar requests permits from the voters. Start at `PermitEnforcer.admit`.
 
-* `enforcer`: the life cycle of a call.
-* `transport`, `uploads`, `collector`: the gRPC streams to all voters, and the count of their verdicts.
-* `approvals`: submits, looks up and withdraws calls that need human approval.
+Every call:
+
+* `enforcer`: creates the other parts, and leads a call through them.
+* `requester`, `charging`: build the permit request, and turn its verdicts into a permit.
+* `transport`, `uploads`, `collector`, `objections`: the gRPC streams to all voters, and the count of their verdicts.
+* `refusals`: the checks and the errors that refuse a call.
+
+A call that waits for a human:
+
+* `pending`: the life cycle of such a call.
+* `tracker`, `approvals`: submit, look up and withdraw the call at the voters.
 * `redemption`, `store`: the checks on an approval's use, and the durable state that limits it to one use.
+* `feed`: shows the call and its decision to the application.
+
+Only `acp run` uses `connections` and `agent_policy`.
 """

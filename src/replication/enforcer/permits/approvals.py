@@ -42,7 +42,9 @@ MAX_HEDGE_SECONDS: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class ReviewStatus:
-    """The status of a call that needs a proposal or a charge.
+    """What the voters report about a call that was submitted for a review, or for a charge to its limits.
+
+    `Approvals` returns one for each request. The call is approved only if `permit` is set.
 
     Attributes:
         decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if
@@ -76,10 +78,14 @@ class ReviewStatus:
 
 
 class Approvals:
-    """The client of the voters' approval RPCs, for use on one event loop.
+    """The client that submits calls to the ledger through the voters, and withdraws them.
 
-    Voters are called in turn. An approval or a charge comes with its proof. Any other status must be reported by
-    f + 1 voters, because a Byzantine voter could pretend to have proposed or withdrawn the call.
+    `PermitEnforcer` creates and closes one. `CallTracker` uses it for calls that need approvers, and `Charging` for
+    limited calls. Both repeat `request` until the returned status has ended.
+
+    The client asks one voter after another. One voter is enough to report an approval or a charge, because the report
+    contains a proof. Any other status must be reported by f + 1 voters, because a Byzantine voter could pretend to have
+    proposed or withdrawn the call.
     """
 
     def __init__(self, transport: Transport, genesis: Genesis) -> None:

@@ -22,7 +22,11 @@ CHARGE_SECONDS: Final = 6.0
 
 
 class Charging:
-    """The limited calls of one enforcement point, for use on one event loop."""
+    """Submits limited calls to the ledger, and bounds how many are submitted at once.
+
+    `PermitRequester` creates one, and awaits `submit` when a quorum agrees on a call's charges. A call first waits for
+    a turn of its own account, so that one account cannot take all turns of the enforcement point.
+    """
 
     def __init__(self, approvals: Approvals) -> None:
         self._approvals = approvals

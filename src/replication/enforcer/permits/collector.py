@@ -48,7 +48,11 @@ _ERROR: Final = VerdictValue.ERROR
 
 
 class VerdictCollector:
-    """The verdicts on one permit request. Only the first response of each voter counts.
+    """Counts the verdicts on one permit request. Only the first response of each voter counts.
+
+    `PermitRequester` creates a collector, and passes it to `PermitTransport.collect`. The voters' responses then arrive
+    through `add` and `fail`. Afterward, `outcome` is the combined verdict, and `permit` returns the signed verdicts or
+    raises the error that refuses the call.
 
     Args:
         request: The permit request.
@@ -291,7 +295,12 @@ def shared_texts(texts: Iterable[str], max_faulty: int) -> tuple[str, ...]:
 
 
 class OpenRequests:
-    """The permit requests of one enforcer that are waiting for verdicts."""
+    """The permit requests of one enforcer that are waiting for verdicts.
+
+    `PermitTransport` creates one, and calls `open` before it sends a request. It passes each message from a voter to
+    `receive`, which verifies the signature and gives each verdict to the collector of its request. It calls `fail` when
+    a stream ends or a request times out.
+    """
 
     def __init__(self, cluster: str) -> None:
         self.outvoted = OutvotedObjections()

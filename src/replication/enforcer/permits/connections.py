@@ -42,9 +42,12 @@ CLOSE_SECONDS: Final = 3.0
 
 
 class ConnectionPermits:
-    """The permits for the connections of one run of a program, for use on the enforcer's event loop.
+    """The permits for the network connections of one run of a sandboxed program.
 
-    The approvers' decision on a destination lasts until `close`. The voters judge every other connection again.
+    `acp run` creates one on the enforcer's event loop. Its egress proxy awaits `require` before it opens a connection.
+
+    The approvers' decision on a destination lasts until `close`. For every other destination, the voters judge each
+    connection again.
 
     Args:
         enforcer: The enforcement point.

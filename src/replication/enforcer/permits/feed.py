@@ -43,7 +43,14 @@ _PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)(?:\\n)*|[uU](201[3489cde]|2026|0
 
 
 class PendingCallFeed:
-    """The pending calls of one enforcement point. `console` is the base URL for their links, or an empty string."""
+    """Lists the pending calls of one enforcement point, and hands their decisions to the application.
+
+    `PermitEnforcer` creates and closes one. The sidecar serves `/v1/pending` with `calls`, and `/v1/pending/next` with
+    `next_decision`. While a request waits for a permit, `PendingCalls` holds `attending` and awaits the call's
+    `watcher`.
+
+    `console` is the base URL for the links to the calls, or an empty string.
+    """
 
     def __init__(self, gate: Gate, store: CallStore, tracker: CallTracker, console: str) -> None:
         self._gate = gate

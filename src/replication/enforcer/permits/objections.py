@@ -28,7 +28,10 @@ logger = logging.getLogger(__name__)
 
 
 class OutvotedObjections:
-    """The outvoted objections that one enforcement point has received.
+    """Counts and logs the deny and review verdicts on calls that a quorum allowed.
+
+    `OpenRequests` creates one. It calls `allowed` for each allowed call, and `add` for each objection to such a call.
+    The sidecar exports `counts` as a metric.
 
     Attributes:
         counts: The number of objections, by voter and value.

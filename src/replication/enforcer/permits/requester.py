@@ -51,7 +51,11 @@ EPOCH_PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 
 
 class ConnectionCall(ToolCall, frozen=True):
-    """The request for a connection. Only `enforcer.permits.connections` creates one, so no caller of a sidecar can."""
+    """A sandboxed program's request for a network connection, in the form of a tool call.
+
+    Only a call of this type may use the reserved tool name. Only `ConnectionPermits` creates one, so a client of the
+    sidecar cannot request a connection.
+    """
 
     @property
     def key(self) -> str:
@@ -60,7 +64,11 @@ class ConnectionCall(ToolCall, frozen=True):
 
 
 class CallEvaluation(NamedTuple):
-    """A new permit request, with the secret that would withdraw it from the approvers."""
+    """One permit request for a tool call, with the verdicts on that request.
+
+    `PermitRequester.evaluate` returns one. Pass it to `PermitRequester.finish`, and then to `PendingCalls.add` if it
+    yields no permit. `withdrawal_key` is the secret that would withdraw the request from the approvers.
+    """
 
     call: ToolCall
     collector: VerdictCollector

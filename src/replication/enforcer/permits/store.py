@@ -70,7 +70,11 @@ SCHEMA: Final = (
 
 
 class CallState(StrEnum):
-    """The state of a call that went to approvers."""
+    """How the enforcer treats a repeat of a stored call. The values are part of the store's format.
+
+    Unlike `StoredCall.status`, which only informs the application, the state determines whether an approval can still
+    be used.
+    """
 
     PENDING = "pending"
     """The call is undecided, or its decision has not been used yet."""
@@ -81,7 +85,10 @@ class CallState(StrEnum):
 
 
 class StepEnding(StrEnum):
-    """How the review that one step of a run waited for has ended."""
+    """How the review that one step of a run waited for has ended. The values are part of the store's format.
+
+    If the application resumes that step again, the ending selects the error that it receives.
+    """
 
     REDEEMED = "redeemed"
     WITHDRAWN = "withdrawn"
@@ -89,7 +96,11 @@ class StepEnding(StrEnum):
 
 
 class Scope(NamedTuple):
-    """The calls of one account, by an agent or its sub-agents, and optionally in one conversation or with one ID."""
+    """A selection of pending calls: those of one account that an agent or its sub-agents have made.
+
+    The sidecar builds a scope from the authenticated caller, so that no caller sees another account's calls.
+    `conversation` narrows the selection to one conversation, and `request` to the call with that ID.
+    """
 
     account: str
     agent: str
@@ -98,7 +109,10 @@ class Scope(NamedTuple):
 
 
 class OpenCall(NamedTuple):
-    """The part of a pending call that is cheap to read."""
+    """One row of `CallStore.open_calls`, which is cheap to read because it omits the arguments and the verdicts.
+
+    Pass `key` to `CallStore.find` to read the whole call.
+    """
 
     key: str
     status: CallStatus
@@ -107,7 +121,10 @@ class OpenCall(NamedTuple):
 
 
 class StoredCall(Struct, frozen=True):
-    """A call that went to approvers, or to the user for confirmation.
+    """The store's record of a call that went to approvers, or to the user for confirmation.
+
+    `PendingCalls.add` creates the record. An instance is a snapshot, because another request or process can end the
+    call at any time. The methods of `CallStore` therefore read the record again before they change it.
 
     Attributes:
         key: The call's `ToolCall.key`.
@@ -158,10 +175,11 @@ class NoSlotError(Exception):
 
 
 class CallStore:
-    """The SQLite file in which an enforcement point keeps the calls that went to approvers.
+    """The SQLite file in which an enforcement point keeps the calls that went to approvers or to the user.
 
-    All processes with the same cluster directory share the file. Every method except `may_contain` blocks, and
-    raises `StorageError` if the file cannot be used.
+    `PermitEnforcer` opens and closes the store. All processes with the same cluster directory share the file. The
+    methods that read or write the file block, and raise `StorageError` if it cannot be used. On an event loop, call
+    them through `run`, as in `await store.run(store.find, key)`. `may_contain` and `check` do not block.
 
     Record the use of an approval only after its time has passed on this host. Otherwise a later replacement of the file
     could be dated before the approval.

@@ -58,7 +58,11 @@ _CLOSED: Final = "the client is closed"
 
 
 class _VoterStream:
-    """The permit stream to one voter, opened on first use. `outbox` holds the unsent requests by digest."""
+    """The permit stream to one voter. It opens on first use, and again after a failure.
+
+    `PermitTransport` creates one for each voter, queues requests with `send`, and cancels `task` to close the stream.
+    The stream reports back through `on_verdicts` and `on_failure`. `outbox` holds the unsent requests by digest.
+    """
 
     def __init__(
         self,
@@ -215,6 +219,10 @@ def verdict_seconds(rules: ClusterRules) -> float:
 
 class PermitTransport:
     """An enforcer's permit streams to all voters. Use it on one event loop.
+
+    `PermitEnforcer` creates and closes one, and `PermitRequester` awaits `collect` for each permit request. All
+    requests share one stream to each voter. The transport replaces streams when the voters or the TLS credentials
+    change.
 
     Args:
         transport: The connections, with a TLS certificate that has the `enforcer` role.

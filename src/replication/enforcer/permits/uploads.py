@@ -89,6 +89,9 @@ class _Queue:
 class Uploads:
     """The transcripts that an enforcer has sent, and has yet to send, to one voter.
 
+    Each voter's stream has one. The stream calls `offer` for each request with a transcript, and fills its messages
+    from `take` while `has_parts` is true. It passes on the voter's notices with `set_wanted` and `resend`.
+
     The caller supplies `now`, a monotonic time in seconds.
     """
 
