@@ -22,6 +22,7 @@ from replication.api import convert, messages
 from replication.api.methods import CALLS
 from replication.errors import CallerError
 from replication.node.permits.approval_service import ApprovalService
+from replication.node.permits.diagnostics import PermitDiagnostics
 from replication.node.permits.permit_service import PermitService
 from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.rpc.client_service import ClientService
@@ -85,11 +86,12 @@ class InProcessNode:
         self._driver = Driver(create_core(checked, self._policy, self._store), self._store, _NoPeers(), self._policy)
         cleanup.push_async_callback(self._driver.stop)
         self._permits = PermitService(checked, self._driver, self._policy, _no_host)
-        self._permits.log = _NoVerdictLog(checked, self._driver, self._permits.problems, _no_host)
+        self._permits.pipeline.log = _NoVerdictLog(checked, self._driver, self._permits.pipeline.problems, _no_host)
         cleanup.push_async_callback(self._permits.stop)
         pins = PinnedKeys(VOTER, checked.node_dir)
         self._services = (
-            self._permits,
+            PermitDiagnostics(self._permits, self._driver, lambda: None),
+            self._permits.pipeline.log,
             ApprovalService(self._driver),
             ClientService(VOTER, self.genesis, self._driver, pins, _no_host),
         )

@@ -26,12 +26,12 @@ from msgspec import structs
 from replication._util.files import require_protected
 from replication._util.limits import truncate_text
 from replication._util.logs import set_log_level
-from replication._util.tasks import cancel_all
+from replication._util.tasks import cancel_all, keep
 from replication._util.times import host_time_ms
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
-from replication.node.permits.permit_service import PermitService
+from replication.node.permits.pipeline import PermitPipeline
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NodeStoppingError
@@ -49,6 +49,9 @@ CHECK_SECONDS: Final = 0.25
 
 MOUNT_POLL_SECONDS: Final = 1.0
 """The time between checks for an update of a Kubernetes volume."""
+
+PROBE_RETRY_SECONDS: Final = 1.0
+"""The time between probes of a policy server that has not answered since the node started."""
 
 MAX_CHANGED_FILES: Final = 8
 """The number of edited files that the node names."""
@@ -74,7 +77,7 @@ class PolicyReloader:
         checked: CheckedNodeDirectory,
         policy: ActivePolicy,
         driver: Driver,
-        permits: PermitService,
+        permits: PermitPipeline,
         pinned_keys: PinnedKeys,
     ) -> None:
         self._files = checked.node_dir
@@ -89,7 +92,8 @@ class PolicyReloader:
         self._turn = asyncio.Lock()
         self._next: asyncio.Task[PolicyReload] | None = None
         """The reload that has not read the files yet. All requests share it."""
-        self._tasks: set[asyncio.Task[PolicyReload]] = set()
+        self._first_probe: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._is_stopping = False
         self._loaded_ms = 0
         self._load_error = ""
@@ -103,7 +107,7 @@ class PolicyReloader:
         self._restart_keys: tuple[str, ...] = ()
 
     async def start(self) -> None:
-        """Load the policy with which the node starts.
+        """Load the policy with which the node starts, and start probing its policy server, which may be down.
 
         Raises:
             PolicyError: The policy cannot be loaded.
@@ -116,9 +120,23 @@ class PolicyReloader:
         except PolicyError as error:
             # A node that joins or was restored learns the current voting rules only after it has started.
             _log.warning("this voter cannot approve a tool's calls under the voting rules that it knows: %s", error)
+        if self._policy.settings.kind == PolicyKind.HTTP:
+            self._first_probe = keep(self._tasks, asyncio.create_task(self._probe_until_answered()))
+
+    async def _probe_until_answered(self) -> None:
+        while True:
+            [evaluation] = await self._policy.permit_workers[0].evaluate([self._permits.probe_input()])
+            if not evaluation.is_lost:
+                return
+            await asyncio.sleep(PROBE_RETRY_SECONDS)
+
+    @property
+    def awaits_policy_server(self) -> bool:
+        """Whether the policy server has not answered since the node started."""
+        return self._first_probe is not None and not self._first_probe.done()
 
     async def stop(self) -> None:
-        """Cancel the reloads, and stop all workers."""
+        """Cancel the reloads and the probe, and stop all workers."""
         self._is_stopping = True
         await cancel_all(self._tasks)
         await self._policy.end()
@@ -153,8 +171,7 @@ class PolicyReloader:
         """Start a reload, and return its task. The result is logged."""
         _log.info("policy reload requested by %s", requester)
         if self._next is None:
-            self._next = create_node_task(self._reload_in_turn())
-            self._tasks.add(self._next)
+            self._next = keep(self._tasks, create_node_task(self._reload_in_turn()))
             self._next.add_done_callback(self._on_done)
         if self._is_stopping:
             self._next.cancel()
@@ -169,7 +186,6 @@ class PolicyReloader:
                 await asyncio.wait([self.request("an update of its Kubernetes volume")])
 
     def _on_done(self, task: asyncio.Task[PolicyReload]) -> None:
-        self._tasks.remove(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ReplicationError):
             _log.error("the policy reload failed unexpectedly", exc_info=error)
@@ -256,6 +272,8 @@ class PolicyReloader:
 
         def activate() -> None:
             nonlocal retired
+            if self._first_probe is not None:  # The reload has probed the new policy's server.
+                self._first_probe.cancel()
             self._permits.change_policy(policy)
             retired = self._policy
             self._policy = policy
@@ -266,7 +284,7 @@ class PolicyReloader:
 
         try:
             await self._driver.change_policy(policy, activate)
-            await self._permits.finish_old_requests()
+            await self._permits.backlog.finish_old_requests()
         finally:
             await retired.end()
 

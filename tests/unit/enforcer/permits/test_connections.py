@@ -234,7 +234,7 @@ def test_tool_call_cannot_request_see_withdraw_or_redeem_a_connection(play: Play
 
 def test_connection_with_a_recorder_is_not_recorded(play: Play) -> None:
     async def scenario(run: Run) -> None:
-        recorder = run.node._permits._recorder = Mock(close=AsyncMock())
+        recorder = run.node._permits.pipeline._recorder = Mock(close=AsyncMock())
         await run.require(LISTED)
         recorder.add.assert_not_called()
 

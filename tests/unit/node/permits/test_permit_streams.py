@@ -41,6 +41,6 @@ def test_idle_streams_that_send_together_wait_for_their_shared_quota(
         # One message uses up the quota for an hour.
         monkeypatch.setattr(permit_service, "MESSAGE_MS", 3600)
         monkeypatch.setattr(client._node._permits, "_enforcer_ms", RateLimiter(1, 1, 3600))
-        monkeypatch.setattr(client._node._permits, "_submit", lambda *arguments: handled.append(arguments))
+        monkeypatch.setattr(client._node._permits.pipeline, "submit", lambda *arguments: handled.append(arguments))
         client._thread.run(send_together())
     assert len(handled) == 1

@@ -34,10 +34,11 @@ from replication.node.permits.verdicts.verdict_log import (
     damage_note,
     database_limit,
 )
+from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
 from replication.node.setup.directory import CheckedNodeDirectory
-from replication.node.storage.database import Store
+from replication.node.storage.database import Section, Store
 from replication.node.storage.proofs import root_proof
 from replication.node.storage.volume import MIB, Volume, delete_database
 from replication.protocol.ledger.results import Reason
@@ -238,9 +239,9 @@ class VerdictKeeper:
             enforcer,
         )
 
-    # ---------------------------------------------------------------------------------------------------------- queries
+    # ----------------------------------------------------------------------------------------------------- RPC handlers
 
-    async def page(self, rpc_request: messages.ListVerdictsRequest) -> messages.VerdictPage:
+    async def list_verdicts(self, rpc_request: messages.ListVerdictsRequest, _caller: Caller) -> messages.VerdictPage:
         """Return a page of this voter's verdicts on permit requests."""
         query = verdict_search.VerdictQuery(
             rpc_request.page_size or DEFAULT_PAGE_SIZE,
@@ -277,11 +278,11 @@ class VerdictKeeper:
         max_age_ms = self._settings.retention_days * DAY_MS
         return self._file.retention_ms(self._max_bytes(), max_age_ms, host_time_ms()) if self._is_open else max_age_ms
 
-    async def find(self, calls: Sequence[messages.CallKey]) -> messages.FoundCalls:
+    async def find_calls(self, rpc_request: messages.FindCallsRequest, _caller: Caller) -> messages.FoundCalls:
         """Return this voter's verdicts on tool calls, and the proposals of those calls."""
-        keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
+        keys = {(call.request, call.enforcer, call.requested_ms) for call in rpc_request.calls}
         verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
-        reviews = await self._find_reviews(sorted({call.request for call in calls}))
+        reviews = await self._find_reviews(sorted({call.request for call in rpc_request.calls}))
         forgotten_ms = await self._driver.read(_forgotten_ms)
         return messages.FoundCalls(tuple(map(logged_verdict, verdicts)), tuple(reviews), forgotten_ms)
 
@@ -291,7 +292,9 @@ class VerdictKeeper:
             reviews += await self._driver.read(partial(_reviews, requests=requests[start : start + READ_BATCH_SIZE]))
         return reviews
 
-    async def count(self, rpc_request: messages.CountVerdictsRequest) -> messages.VerdictHistogram:
+    async def count_verdicts(
+        self, rpc_request: messages.CountVerdictsRequest, _caller: Caller
+    ) -> messages.VerdictHistogram:
         """Return the numbers of this voter's verdicts in consecutive periods."""
         periods = rpc_request.start_ms // MINUTE_MS, rpc_request.bucket_minutes, rpc_request.buckets
         empty = {value: [0] * rpc_request.buckets for value in VerdictValue}
@@ -303,14 +306,17 @@ class VerdictKeeper:
             self._driver.core.application.epoch.number,
         )
 
-    async def prove(self, numbers: Sequence[int]) -> messages.VerdictProofs:
+    async def prove_verdicts(
+        self, rpc_request: messages.ProveVerdictsRequest, _caller: Caller
+    ) -> messages.VerdictProofs:
         """Return verdicts, each with an inclusion proof once the Merkle root of its segment is in the audit log."""
         excerpts = []
-        empty = list[verdict_search.SegmentMatches]()
-        for entry, verdicts, explanations in await self._query(partial(verdict_search.prove, numbers=numbers), empty):
+        prove = partial(verdict_search.prove, numbers=rpc_request.numbers)
+        for entry, verdicts, explanations in await self._query(prove, list[verdict_search.SegmentMatches]()):
             root = await self._driver.read(partial(root_proof, sequence=entry)) if entry else None
             excerpts.append(encode(LogExcerpt(self._driver.core.voter, verdicts, root, explanations)))
-        return messages.VerdictProofs(tuple(excerpts))
+        checkpoint = await self._driver.read(lambda store: store.state_line(Section.DECISION))
+        return messages.VerdictProofs(tuple(excerpts), checkpoint or b"")
 
     async def _query(self, query: Callable[[Path], T], empty: T) -> T:
         """Run a query in a thread at the caller's expense, one at a time. Return `empty` if there is no log yet."""
