@@ -284,16 +284,17 @@ class PermitPipeline:
         details = [request.details for request, _ in batch] if self._settings.log_arguments else []
         accounts = [stream.prober or request.account for request, _ in batch]
         self.log.append(stream.owner, accounts, verdicts, now_ms, excerpts.values(), details)
-        size = 0
         for (request, outcome), verdict in zip(batch, verdicts, strict=True):
-            size += size_of(request)
             if not stream.prober:
                 self._core.local_voter.verdicts.record(request, verdict)
                 findings = outcome.findings if isinstance(outcome, Evaluation) else ()
                 self.verdict_counts.add(verdict, [finding.check for finding in findings])
+        size = sum(size_of(request) for request, _ in batch)
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
-        message = SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts))
+        # The enforcement point passes the excerpt of a review on to approvers. Of a denial, it learns only the checks.
+        reviewed = (excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
+        message = SignedVerdicts.by(self._key, self._cluster, verdicts, tuple(reviewed))
         denied = (item.excerpt for item in verdicts if item.excerpt and item.value is VerdictValue.DENY)
         return encode(structs.replace(message, checks={digest: excerpts[digest].checks for digest in denied}))
 
@@ -436,13 +437,3 @@ def _check_contents(request: PermitRequest) -> Judgment | None:
     except MalformedError:  # Its text can quote an argument.
         return _INVALID
     return None
-
-
-def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Excerpt]) -> tuple[Excerpt, ...]:
-    """Return the excerpts of the `review` verdicts, which the enforcement point passes on to approvers.
-
-    The excerpts of other verdicts are not sent to the enforcement point.
-    """
-    if not excerpts:
-        return ()
-    return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -24,11 +24,9 @@ from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.node.runtime.quotas import READ_BATCH_SIZE
 from replication.node.runtime.status import field_error
+from replication.node.storage.database import Store
 from replication.protocol.ledger.state import HoldSummary, State
 from replication.protocol.schema.records import evidence_text
-
-if TYPE_CHECKING:
-    from replication.node.storage.database import Store
 
 MAX_LISTED_HOLDS: Final = 4
 """The number of holds that a list describes for one agent. An agent can have hundreds of restrictions."""

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
@@ -43,7 +43,7 @@ from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
-from replication.node.storage.database import ArchivedError, StoreDamagedError
+from replication.node.storage.database import ArchivedError, Row, Store, StoreDamagedError
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.admission import split_evidence
@@ -77,9 +77,6 @@ from replication.protocol.schema.records import (
 )
 from replication.protocol.schema.restrictions import restriction_error
 from replication.protocol.verify.export import verify_export
-
-if TYPE_CHECKING:
-    from replication.node.storage.database import Row, Store
 
 T = TypeVar("T")
 _Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | RequestStop | RevokeGrant]

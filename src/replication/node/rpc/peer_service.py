@@ -19,7 +19,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -33,17 +33,14 @@ from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
 from replication.node.runtime.caller import Caller, Context, caller_of
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import EXCHANGE_PATH, HEIGHT_BYTES, HEIGHT_KEY
 from replication.node.runtime.status import RequestRejectedError, RpcReason
 from replication.node.setup.voter_keys import VoterKeys
+from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_page
 from replication.protocol.ordering.limits import FETCH_BYTES, PROOF_BYTES
 from replication.v1 import peer_pb2
-
-if TYPE_CHECKING:
-    from replication.node.runtime.driver import Driver
-    from replication.node.storage.database import Store
-
 
 UNVERIFIED_PEERS: Final = "unverified peers"
 """The one name under which all unverified callers are charged and logged. No voter ID contains a space."""

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from agent_consensus.formats.names import lineage
+from replication.node.core.state_machine import Core
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import StatusList
-
-if TYPE_CHECKING:
-    from replication.node.core.state_machine import Core
 
 MAX_CACHED_NAMES: Final = 4096
 """The maximum number of names whose restrictions are cached. The cache is bounded because agents choose names."""

@@ -226,18 +226,15 @@ class VerdictKeeper:
 
     def _trim_once(self, expired_ms: int = 0) -> bool:
         has_more, dropped = self._file.trim(self._max_bytes(), expired_ms)
-        for (enforcer, account), number in dropped.items():
-            self._report_drop(enforcer, account, number)
+        for (enforcer, account), count in dropped.items():
+            self._problems.add(Problem.VERDICTS_DROPPED, enforcer, account, count)
+            self._warnings.warning(
+                "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
+                "permits.max_log_mib or the volume to keep them for permits.retention_days",
+                account,
+                enforcer,
+            )
         return has_more
-
-    def _report_drop(self, enforcer: str, account: str, count: int) -> None:
-        self._problems.add(Problem.VERDICTS_DROPPED, enforcer, account, count)
-        self._warnings.warning(
-            "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
-            "permits.max_log_mib or the volume to keep them for permits.retention_days",
-            account,
-            enforcer,
-        )
 
     # ----------------------------------------------------------------------------------------------------- RPC handlers
 
