@@ -29,7 +29,7 @@ _UPLOAD_OVERHEAD_BYTES: Final = 1024
 _decode_entries: Final = json.Decoder(TranscriptEntry).decode_lines
 
 
-class Ending(Enum):
+class UploadEnding(Enum):
     """The way in which an upload ended."""
 
     FINISHED = auto()
@@ -39,7 +39,7 @@ class Ending(Enum):
 
 
 @dataclass(slots=True)
-class _Upload:
+class _PartialTranscript:
     """An unfinished upload: its complete entries, and the beginning of the next entry."""
 
     request: str
@@ -49,7 +49,7 @@ class _Upload:
 
 
 @dataclass(slots=True)
-class _Wait(Generic[Key]):
+class _TranscriptWait(Generic[Key]):
     key: Key
     request: PermitRequest
     deadline: asyncio.TimerHandle
@@ -71,9 +71,9 @@ class TranscriptIntake(Generic[Key]):
         self.missing: list[str] = []
         self._cache = cache
         self._on_ready = on_ready
-        self._uploads: dict[str, _Upload] = {}
+        self._uploads: dict[str, _PartialTranscript] = {}
         """The unfinished upload of each account."""
-        self._waits: dict[str, _Wait[Key]] = {}
+        self._waits: dict[str, _TranscriptWait[Key]] = {}
         cache.upload_cancelers[self] = self._cancel_uploads
 
     def find(self, request: PermitRequest) -> Transcript | None:
@@ -86,7 +86,7 @@ class TranscriptIntake(Generic[Key]):
             self._on_ready(key, None)
         else:
             deadline = asyncio.get_running_loop().call_later(seconds, self._finish, request.digest)
-            self._waits[request.digest] = _Wait(key, request, deadline)
+            self._waits[request.digest] = _TranscriptWait(key, request, deadline)
 
     def cancel(self, key: Key, request: PermitRequest) -> bool:
         """Stop a wait without calling `on_ready`, and return whether the request was waiting."""
@@ -95,14 +95,14 @@ class TranscriptIntake(Generic[Key]):
         self._waits.pop(request.digest).deadline.cancel()
         return True
 
-    def receive(self, part: TranscriptPart) -> Ending | None:
+    def receive(self, part: TranscriptPart) -> UploadEnding | None:
         """Add a part to its upload. If that ends the upload, return the value to pass to `settle`."""
         now = time.monotonic()
         if part.base:
             self.abandon(part.account)
             if (base := self._cache.get(part.account, part.base, now)) is None:
-                return Ending.LACKS_BASE
-            self._uploads[part.account] = _Upload(part.request, base)
+                return UploadEnding.LACKS_BASE
+            self._uploads[part.account] = _PartialTranscript(part.request, base)
         upload = self._uploads.get(part.account)
         if upload is None or upload.request != part.request:
             return None  # An earlier part ended the upload.
@@ -112,18 +112,18 @@ class TranscriptIntake(Generic[Key]):
             return self.abandon(part.account)
         return self.abandon(part.account) if part.is_last else None
 
-    def abandon(self, account: str) -> Ending:
+    def abandon(self, account: str) -> UploadEnding:
         """End an account's upload. Its complete entries stay in the cache."""
         upload = self._uploads.pop(account, None)
         if upload is not None and upload.reserved_bytes:
             self._cache.release(account, upload.reserved_bytes)
-        return Ending.FINISHED
+        return UploadEnding.FINISHED
 
-    def settle(self, digest: str, ending: Ending) -> None:
+    def settle(self, digest: str, ending: UploadEnding) -> None:
         """Continue the request whose upload has ended, if that request is waiting."""
         if (wait := self._waits.get(digest)) is None:
             return
-        if ending is Ending.LACKS_BASE and not wait.has_asked:
+        if ending is UploadEnding.LACKS_BASE and not wait.has_asked:
             wait.has_asked = True
             self.missing.append(digest)
         else:
@@ -140,7 +140,7 @@ class TranscriptIntake(Generic[Key]):
             # Defer `settle`, because the cache calls this method while it adds another enforcement point's upload.
             asyncio.get_running_loop().call_soon(self.settle, upload.request, self.abandon(account))
 
-    def _append(self, upload: _Upload, account: str, data: bytes, now: float) -> None:
+    def _append(self, upload: _PartialTranscript, account: str, data: bytes, now: float) -> None:
         if upload.transcript.weight + len(upload.pending) + len(data) > MAX_TRANSCRIPT_BYTES:
             raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
         size = len(data) + (0 if upload.reserved_bytes else _UPLOAD_OVERHEAD_BYTES)

@@ -15,7 +15,7 @@ from replication.enforcer.permits import uploads as uploads_module
 from replication.enforcer.permits.transport import _VoterStream
 from replication.enforcer.permits.uploads import MAX_PARTS_BYTES, Uploads
 from replication.errors import ResponseError
-from replication.node.permits.transcript_intake import Ending, TranscriptIntake
+from replication.node.permits.transcript_intake import TranscriptIntake, UploadEnding
 from replication.protocol.schema import transcript_cache
 from replication.protocol.schema.permits import MAX_BATCH_BYTES, PermitRequest
 from replication.protocol.schema.transcript_cache import TranscriptCache
@@ -60,7 +60,7 @@ def test_upload_with_entries_larger_than_a_message_arrives_and_lets_other_accoun
     parts = drain(uploads)
     endings = [(part.account, ending) for part in parts if (ending := intake.receive(part))]
     assert parts[1].account == "small"
-    assert endings == [("small", Ending.FINISHED), ("large", Ending.FINISHED)]
+    assert endings == [("small", UploadEnding.FINISHED), ("large", UploadEnding.FINISHED)]
     assert [intake.find(request) for request in requests] == [large, small]
 
 
@@ -143,7 +143,7 @@ def test_intake_with_endless_entry_charges_it_and_stops_at_the_quota(monkeypatch
     part: dict[str, Any] = {"request": "r", "account": "agent", "entries": b"x" * 50_000}
     assert intake.receive(TranscriptPart(base=EMPTY_HEAD, **part)) is None
     assert cache.used_bytes > 50_000
-    assert intake.receive(TranscriptPart(**part)) is Ending.FINISHED
+    assert intake.receive(TranscriptPart(**part)) is UploadEnding.FINISHED
     assert cache.used_bytes == 0
     intake.receive(TranscriptPart(base=EMPTY_HEAD, **part))
     intake.close()
