@@ -59,7 +59,10 @@ _Draft = tuple[Proposal, Disclosure]
 
 
 class _Line:
-    """The calls that wait for one of `turns` turns, in order of arrival."""
+    """A queue that lets at most `turns` calls proceed at once, in order of arrival.
+
+    `ApprovalService` holds a turn with `async with`. `length` is the number of calls that still wait for a turn.
+    """
 
     def __init__(self, turns: int) -> None:
         self.length = 0
@@ -77,7 +80,12 @@ class _Line:
 
 
 class ApprovalService:
-    """The handlers of `RequestApproval` and `WithdrawApproval`."""
+    """The handlers of `RequestApproval` and `WithdrawApproval`.
+
+    The server creates one instance, and registers its handlers with gRPC. An enforcement point calls them after it has
+    collected verdicts that need approvers or that charge a limit. The service submits the call to the ledger, and
+    returns the call's status. Repeating an RPC is safe, because the ledger records each call only once.
+    """
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver

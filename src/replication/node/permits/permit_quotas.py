@@ -87,7 +87,11 @@ RECENT_SECONDS: Final = 300
 
 
 class Stopwatch:
-    """Measures the CPU time and the elapsed time of the work that one thread does after creating the stopwatch."""
+    """Measures the CPU time and the elapsed time of the work that one thread does after creating the stopwatch.
+
+    Create a stopwatch just before the work, and read it without an `await` in between. Otherwise it also measures the
+    work of other tasks.
+    """
 
     def __init__(self) -> None:
         self._started = time.monotonic()
@@ -107,7 +111,10 @@ class Stopwatch:
 
 
 class InlineQuota:
-    """The elapsed time that a node spends on slow evaluations in its own process. `now` is monotonic, in seconds.
+    """The quota on the time that a node spends on slow evaluations in its own process.
+
+    `PermitPipeline` owns the quota. It calls `fraction_of_steps` before each evaluation, and `charge` afterward. Both
+    methods take `now`, a monotonic time in seconds.
 
     The node has a total, because the shares of many enforcement points would add up and delay its heartbeats. The total
     is two shares. One enforcement point cannot use it up, unless a single evaluation exceeds `INLINE_BURST_MS`.
@@ -132,6 +139,8 @@ class InlineQuota:
 
 @dataclass(slots=True)
 class _Account(Generic[Key]):
+    """The queued requests of one account within an `EnforcerQuota`, and the bytes that they take."""
+
     used_bytes: int = ACCOUNT_OVERHEAD_BYTES
     requests: dict[Key, int] = field(default_factory=dict)
     """The size of each queued request, oldest first."""
@@ -139,6 +148,10 @@ class _Account(Generic[Key]):
 
 class EnforcerQuota(Generic[Key]):
     """The memory that the requests of one enforcement point take, across all of its streams.
+
+    A stream gets its quota from `RequestPool.quota_of`, and awaits `wait_for_room` before it reads a message. Every
+    request counts from `received` until `answered`. A request in the backlog also counts from `enqueue` until
+    `dequeue`. After `enqueue`, the backlog drops the requests that `excess` returns.
 
     Attributes:
         queued_bytes: The size of the requests that are waiting for the policy or being evaluated.
@@ -219,7 +232,10 @@ class EnforcerQuota(Generic[Key]):
 
 
 class RequestPool(Generic[Key]):
-    """The totals of all `EnforcerQuota` objects of a node. At most `max_bytes` may wait for the policy.
+    """The memory that the permit requests of all enforcement points take together.
+
+    `PermitService` creates the pool, and calls `quota_of` for each new stream. The quotas keep the totals up to date.
+    Requests of at most `max_bytes` in total may wait for the policy.
 
     Attributes:
         quotas: The quota of each enforcement point that has a stream or a request.
@@ -248,6 +264,9 @@ class RequestPool(Generic[Key]):
 
 class ProblemCounter:
     """Counts the problems of a node's permit service by cause, for the metrics and for `acp doctor`.
+
+    `PermitPipeline` creates the counter, and shares it with the backlog, the verdict log and the recorder, which all
+    call `add`. The metrics read `totals`, and `PermitDiagnostics` reads `recent`.
 
     Attributes:
         totals: The number of occurrences of each cause since the process started.

@@ -30,7 +30,7 @@ _decode_entries: Final = json.Decoder(TranscriptEntry).decode_lines
 
 
 class UploadEnding(Enum):
-    """The way in which an upload ended."""
+    """The way in which an upload ended. `TranscriptIntake.receive` returns it, and `settle` acts on it."""
 
     FINISHED = auto()
     """The upload is complete, invalid or over a quota. Another upload would not help."""
@@ -40,7 +40,7 @@ class UploadEnding(Enum):
 
 @dataclass(slots=True)
 class _PartialTranscript:
-    """An unfinished upload: its complete entries, and the beginning of the next entry."""
+    """What an unfinished upload has delivered so far: its complete entries, and the beginning of the next entry."""
 
     request: str
     transcript: Transcript
@@ -50,6 +50,8 @@ class _PartialTranscript:
 
 @dataclass(slots=True)
 class _TranscriptWait(Generic[Key]):
+    """A request's wait for its transcript. `has_asked` is set once the node has asked for a second upload."""
+
     key: Key
     request: PermitRequest
     deadline: asyncio.TimerHandle
@@ -58,6 +60,10 @@ class _TranscriptWait(Generic[Key]):
 
 class TranscriptIntake(Generic[Key]):
     """The unfinished uploads of one stream, and the requests that wait for them.
+
+    `PermitService` creates one intake for each stream, and closes it with the stream. The pipeline passes each uploaded
+    part to `receive`, looks up the transcript of each request with `find`, and then calls `settle` for the uploads that
+    have ended. If `find` returns nothing, the backlog calls `wait`.
 
     Args:
         cache: The transcripts of the stream's enforcement point.

@@ -8,7 +8,7 @@ One tool call passes through these steps:
 
 1. An enforcement point creates a `PermitRequest` and sends it to all voters in parallel
    (`replication.enforcer.permits`).
-2. Each node evaluates its policy, logs its verdict and signs it (`node.permits.permit_service`).
+2. Each node evaluates its policy, logs its verdict and signs it (`node.permits.pipeline`).
 3. The enforcement point checks the verdicts before it runs the call (`enforcer.permits.collector`).
 4. Auditors check the voters' verdict logs against the audit log (`protocol.verify.permits`).
 """

@@ -30,6 +30,8 @@ DEFAULT_MAX_DENIALS: Final = 20_000
 
 
 class _Denial(NamedTuple):
+    """A cached denial. Until `until_ms`, an identical call is denied with the same reason."""
+
     agent: str
     until_ms: int
     reason: str
@@ -37,6 +39,8 @@ class _Denial(NamedTuple):
 
 @dataclass(slots=True)
 class _Account:
+    """What `DenialMemory` remembers of one account: the times of its denials, and its cached denials."""
+
     name: str
     recent_ms: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_ACCOUNT_DENIALS))
     """The times of the account's recent denials, oldest first."""
@@ -68,6 +72,9 @@ class _Account:
 
 class DenialMemory:
     """The recent denials of one voter, by enforcement point and account.
+
+    `PermitEvaluator` creates the memory, and calls `add` for each denial. It calls `cached_reason` to recognize a
+    retry, and `count` to tell the policy how often the account was denied.
 
     At `max_denials`, the largest accounts of the largest enforcement points forget their oldest denials.
     """

@@ -35,7 +35,11 @@ _FULL: Final = "has too many values of per to count another"
 
 
 class Limits:
-    """The limits of a voter's policy files.
+    """The limits of a voter's policy files: bounds on a count or a sum of tool calls.
+
+    `PermitPipeline` creates an instance, calls `apply` on each evaluation just before it signs, and calls `configure`
+    after a reload. `usage` and `refusals` are reports for operators. The ledger keeps the totals, so callers pass them
+    in.
 
     Before a node signs a verdict, it passes the policy's evaluation through `apply`, and builds the verdict from the
     result. The node calls `configure` after each reload of the policy. This class only reads the totals. They change

@@ -34,7 +34,11 @@ from replication.protocol.schema.status_list import Hold
 
 
 class Judgment(NamedTuple):
-    """The value, the reason and the code of a verdict that is not signed yet."""
+    """The value, the reason and the code of a verdict that is not signed yet.
+
+    `PermitEvaluator` returns a judgment, and `PermitPipeline.sign` turns it into a `PermitVerdict`. An `Evaluation`, by
+    contrast, is only the answer of the policy, which a hold or a limit can still override.
+    """
 
     value: VerdictValue
     reason: str
@@ -52,7 +56,10 @@ class Judgment(NamedTuple):
 
 
 class Problem(StrEnum):
-    """Something that went wrong with a permit request, and that is not the code of its verdict."""
+    """Something that went wrong with a permit request, and that is not the code of its verdict.
+
+    Callers pass a member to `ProblemCounter.add`. Its value appears in the metrics and in `acp doctor`.
+    """
 
     TRANSCRIPT_MISSING = "transcript_missing"
     """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
@@ -125,6 +132,9 @@ def _hides_address(request: PermitRequest) -> bool:
 
 class PermitEvaluator:
     """The component that decides one voter's verdicts on permit requests.
+
+    `PermitPipeline` creates the evaluator, and calls its methods in the order that the module's docstring lists. The
+    evaluator does not run the policy, and signs nothing.
 
     Args:
         voter: The voter's ID.

@@ -55,6 +55,8 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _OpenFile:
+    """The recording to which one account's calls are appended, until its size reaches `max_size` bytes."""
+
     path: Path
     encoder: RecordingEncoder = field(default_factory=RecordingEncoder)
     size: int = 0
@@ -62,7 +64,10 @@ class _OpenFile:
 
 
 class RecordingFiles:
-    """The recordings in one directory, which only the node's user can read. Use this class from one thread.
+    """The recordings in one directory, which only the node's user can read.
+
+    `PermitPipeline` creates an instance for its `Recorder`, which calls `write` and then `close_excess` for each call.
+    The methods block, and only one thread may call them.
 
     The recordings take at most `max_bytes`, and at most half of the space that the audit log does not need.
     `spare_bytes` returns what the recordings have left of that space.
@@ -147,7 +152,11 @@ class RecordingFiles:
 
 
 class Recorder:
-    """The queue of calls that wait to be recorded. Use this class on the node's event loop."""
+    """The queue of tool calls that wait to be recorded.
+
+    `PermitPipeline` creates a recorder if `permits.record` is set. It calls `add` on the event loop before the policy
+    evaluates a call, and `close` at shutdown. `add` never waits for the disk.
+    """
 
     def __init__(self, files: RecordingFiles, problems: ProblemCounter, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes

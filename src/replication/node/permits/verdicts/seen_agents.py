@@ -53,7 +53,10 @@ _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, Ve
 
 
 class SeenRow(NamedTuple):
-    """The times of the first and the last verdict on an agent's calls, and the number of verdicts of each value."""
+    """The times of the first and the last verdict on an agent's calls, and the number of verdicts of each value.
+
+    `SeenAgents.page` and `SeenAgents.find` return these rows.
+    """
 
     name: str
     first_ms: int
@@ -66,6 +69,8 @@ class SeenRow(NamedTuple):
 
 @dataclass(slots=True)
 class _Unwritten:
+    """The new verdicts on one agent's calls, which `SeenAgents.write` adds to the agent's row."""
+
     account: str
     first_ms: int
     last_ms: int
@@ -73,7 +78,12 @@ class _Unwritten:
 
 
 class SeenAgents:
-    """The table of agents. Methods that write must run inside a transaction on `connection`."""
+    """The table of the agents on whose calls this voter has signed verdicts.
+
+    `VerdictLog` creates the table in its own database, calls `note` for new verdicts, and calls `write` when it flushes
+    them. The `ListSeenAgents` RPC reads the table with `page` and `find`. Methods that write must run inside a
+    transaction on `connection`.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         connection.executescript(_TABLES)

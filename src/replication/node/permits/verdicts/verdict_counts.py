@@ -20,6 +20,8 @@ _CHECK_NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 class VerdictCounts:
     """The numbers of verdicts that a voter has signed.
 
+    `PermitPipeline` creates the counts, and calls `add` for each verdict. The metrics exporter reads the attributes.
+
     Attributes:
         signed: The verdicts by value.
         shadow: The verdicts in shadow mode, by the value that the voter would have signed otherwise.

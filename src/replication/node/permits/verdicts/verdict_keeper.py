@@ -72,7 +72,10 @@ _log = logging.getLogger(__name__)
 
 
 class VerdictKeeper:
-    """The owner of a node's verdict log. The file is created for the first verdict.
+    """The owner of a node's verdict log, and the handler of the RPCs that read the log.
+
+    `PermitPipeline` creates the keeper, and calls `next_number` and `append` before it signs verdicts. The server runs
+    `maintain` as a background task, and registers the handlers with gRPC. The file is created for the first verdict.
 
     `volume` returns the current space on the node's volume, by which the log is trimmed.
     """

@@ -164,6 +164,8 @@ class VerdictLogDamagedError(StorageError):
 class Segment(NamedTuple):
     """A finished range of verdict numbers in the verdict log, with the Merkle root of its verdicts.
 
+    `VerdictLog.seal` creates a segment, and `VerdictKeeper` commits its root to the audit log.
+
     `entry` is the sequence number of its committed root, or None until then.
     """
 
@@ -177,6 +179,8 @@ class Segment(NamedTuple):
 
 
 class _SealedSubtree(NamedTuple):
+    """The verdicts of one account in a sealed segment. `VerdictLog.trim` deletes them together."""
+
     first: int
     segment: int
     enforcer: str
@@ -186,7 +190,7 @@ class _SealedSubtree(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _OpenSubtree:
-    """The verdicts of one account in the open segment."""
+    """The Merkle tree of the verdicts of one account in the open segment. The log calls `add` for each verdict."""
 
     first: int
     enforcer: str
@@ -211,7 +215,10 @@ class _OpenSubtree:
 
 @dataclass(slots=True)
 class _Chunk:
-    """The verdicts that are only in the tail. They were all logged in the same minute."""
+    """The verdicts in the tail file, which `VerdictLog.flush` moves into the database together.
+
+    They were all logged in the same minute.
+    """
 
     began_ms: int
     ended_ms: int
@@ -227,6 +234,8 @@ class _Chunk:
 
 @dataclass(slots=True)
 class _OpenSegment:
+    """The segment to which `VerdictLog` appends verdicts until `seal`. `end` is the number of the next verdict."""
+
     first: int
     end: int
     began_ms: int
@@ -273,6 +282,9 @@ class _OpenSegment:
 
 class VerdictLog:
     """A voter's verdict log, stored in the file at `path`.
+
+    `VerdictKeeper` opens the log, and calls `next_number` and `append` for each batch of verdicts. In the background,
+    it calls `seal` when a segment is due, `mark_recorded` when the root is committed, and `trim` to free space.
 
     The file is created if it does not exist. Every method raises `StorageError` if the file cannot be used.
 

@@ -50,6 +50,8 @@ _NEAREST_ENTRY: Final = {
 class VerdictQuery(NamedTuple):
     """The filter and the position of one page of verdicts. Probes match no query.
 
+    `VerdictKeeper` builds a query from a `ListVerdicts` request, and passes it to `search`.
+
     Attributes:
         limit: The maximum number of verdicts to return.
         position: The verdict number at which a forward page starts, or below which a backward page starts. With 0, the
@@ -75,7 +77,10 @@ class VerdictQuery(NamedTuple):
 
 
 class StoredVerdict(NamedTuple):
-    """A verdict in the log, with its stored record."""
+    """A verdict that `search` or `find` has read from the log.
+
+    `record` is the stored line, which also has the time, the call's details and the excerpt.
+    """
 
     verdict: PermitVerdict
     record: bytes
@@ -92,7 +97,7 @@ class StoredVerdict(NamedTuple):
 
 
 class SearchPage(NamedTuple):
-    """One page of verdicts.
+    """One page of verdicts, as `search` returns it.
 
     Attributes:
         next: The `position` of the next page.
@@ -110,7 +115,7 @@ Matches = tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
 
 
 class SegmentMatches(NamedTuple):
-    """Verdicts of one segment, with their proofs.
+    """The requested verdicts of one segment with their proofs, as `prove` returns them.
 
     Attributes:
         entry: The audit sequence number of the segment's root, or None if the root is not in the audit log.
@@ -151,7 +156,11 @@ def search(path: Path, query: VerdictQuery) -> SearchPage:
 
 
 class _Search:
-    """One search, which intersects the index entries of the query's terms by leapfrogging (Veldhuizen 2014)."""
+    """The state of one search. `search` creates it, and calls `page` once.
+
+    Each term of the query, such as a tool, has a sorted list of rows in the index. The search finds the rows that are
+    in all lists by skipping ahead in each list in turn (leapfrogging, Veldhuizen 2014).
+    """
 
     def __init__(self, connection: sqlite3.Connection, query: VerdictQuery) -> None:
         self._connection = connection
@@ -352,7 +361,10 @@ def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
 
 
 class _Subtree(NamedTuple):
-    """A subtree. `entry` is None unless its segment is committed."""
+    """The Merkle subtree that contains a verdict, as `prove` reads it.
+
+    `entry` is the audit sequence number of the segment's root, or None if that root is not committed.
+    """
 
     first: int
     entry: int | None = None
