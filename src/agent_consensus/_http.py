@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
-from agent_consensus.errors import CallerError, PermitUnavailableError
+from agent_consensus.errors import CallerError, SidecarUnreachableError
 from agent_consensus.formats.names import is_agent
 from agent_consensus.protocol import ADDRESS_VARIABLE, AGENT_HEADER, IDLE_SECONDS, MAX_RESPONSE_BYTES, TOKEN_VARIABLE
 
@@ -91,10 +91,6 @@ class _Idle(NamedTuple):
 
 
 _idle: Final = deque[_Idle]()
-
-
-class SidecarUnreachableError(PermitUnavailableError):
-    """The sidecar is not running, or did not send a complete response."""
 
 
 class Sidecar:

@@ -10,6 +10,7 @@ from msgspec import Struct, json
 
 from agent_consensus.errors import (
     AlreadyResumedError,
+    CallStatusUnknownError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
@@ -22,21 +23,6 @@ from agent_consensus.formats.names import decode_name
 from agent_consensus.formats.transcripts import Transcript
 
 E = TypeVar("E", bound=PermitError)
-
-
-class CallStatusUnknownError(PermitUnavailableError, reason="CALL_STATUS_UNKNOWN"):
-    """The tool call needs human approval, but too few voters could be reached to submit it or to read its status.
-
-    The call stays pending. Repeat it later with the same `conversation` or `idempotency_key`, and run `acp doctor` if
-    the error persists.
-    """
-
-
-class UnknownTranscriptError(InvalidToolCallError, reason="TRANSCRIPT_UNKNOWN"):
-    """The request continues a transcript that the sidecar does not have, for example after a restart.
-
-    Repeat the request with the whole transcript. The Python client does that by itself.
-    """
 
 
 NOT_APPROVED_IN_TIME: Final = "nobody approved this in time"

@@ -14,22 +14,25 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Raw, Struct, structs
 
-from agent_consensus._http import Reply, Request, Sidecar, SidecarUnreachableError, Steps, logger
+from agent_consensus._http import Reply, Request, Sidecar, Steps, logger
 from agent_consensus._locks import ProcessLock
 from agent_consensus._tracing import PermitSpan
-from agent_consensus.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError, permit_error
+from agent_consensus.calls import ToolCall, permit_error
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.history import Recent
 from agent_consensus.collection.providers import Messages, unrecognized
 from agent_consensus.errors import (
     AlreadyResumedError,
     CallerError,
+    CallStatusUnknownError,
     CanonicalJSONError,
     InvalidToolCallError,
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
     ReviewExpiredError,
+    SidecarUnreachableError,
+    UnknownTranscriptError,
 )
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.messages import MessageError

@@ -198,3 +198,22 @@ def did_you_mean(key: str, known: Collection[str]) -> str:
     """Return a hint for an unknown key: the closest known key, or the list of all known keys if none is close."""
     close = difflib.get_close_matches(key, known, n=1)
     return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"
+
+
+class SidecarUnreachableError(PermitUnavailableError):
+    """The sidecar is not running, or did not send a complete response."""
+
+
+class CallStatusUnknownError(PermitUnavailableError, reason="CALL_STATUS_UNKNOWN"):
+    """The tool call needs human approval, but too few voters could be reached to submit it or to read its status.
+
+    The call stays pending. Repeat it later with the same `conversation` or `idempotency_key`, and run `acp doctor` if
+    the error persists.
+    """
+
+
+class UnknownTranscriptError(InvalidToolCallError, reason="TRANSCRIPT_UNKNOWN"):
+    """The request continues a transcript that the sidecar does not have, for example after a restart.
+
+    Repeat the request with the whole transcript. The Python client does that by itself.
+    """

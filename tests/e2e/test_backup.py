@@ -14,7 +14,8 @@ from tests.support.real_cluster import Cluster, until
 from replication._util.codec import decode, encode
 from replication._util.files import write_private
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.admin.hosts.backups import BackupError, back_up, restore
+from replication.admin.errors import BackupError
+from replication.admin.hosts.backups import back_up, restore
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory

@@ -26,7 +26,7 @@ from tests.engines.lab.browser import HostBrowser
 from tests.engines.lab.commands import SCRIPTS
 from tests.support.ui.phone import Phone
 
-from replication.admin.issuer.errors import TokenExpiredError, TokenMismatchError
+from replication.admin.errors import TokenExpiredError, TokenMismatchError
 from replication.enforcer.sandbox.supervisor import DECIDED
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")

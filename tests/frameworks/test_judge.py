@@ -21,13 +21,13 @@ from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError
 from replication.errors import PermitPendingError, PermitUnavailableError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.judge import Judge, JudgeError
 from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.checks.labels import Labels
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.testing import InProcessClient
 

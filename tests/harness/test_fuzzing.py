@@ -20,10 +20,10 @@ from acp_harness.fuzzing.runner import run_input, run_range, run_seed, schedule
 from acp_harness.fuzzing.targets import TARGETS, Target, generate_input
 from acp_harness.simulation.runner import RunsSummary
 from acp_harness.simulation.signatures import fast_signatures
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError
 from replication.errors import PeerError
 from replication.node.setup.config import parse_config
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 
 pytestmark = pytest.mark.slow

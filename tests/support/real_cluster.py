@@ -40,7 +40,7 @@ from replication.api.client import (
 from replication.api.messages import Decision, ProposalInfo
 from replication.enforcer.gate.gate import Gate
 from replication.errors import NotFoundError
-from replication.node.storage.database import ArchivedError
+from replication.node.errors import ArchivedError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role, server_name

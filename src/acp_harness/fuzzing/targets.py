@@ -15,23 +15,23 @@ from google.protobuf.message import DecodeError, Message
 from acp_harness.faults.scenario import parse_scenario, scenario_directory
 from acp_harness.fuzzing.corpus import CA_CERTIFICATE, NODE_CERTIFICATE, build_corpus, example
 from acp_harness.fuzzing.mutation import mutate_bytes, mutate_json, mutate_lines, mutate_message, random_bytes
-from replication._util.codec import MalformedError, decode, encode, normalize_text_file
-from replication._util.toml import ConfigError
+from replication._util.codec import decode, encode, normalize_text_file
+from replication._util.errors import ConfigError, MalformedError
 from replication.api import convert, methods
 from replication.errors import OperatorError, VerificationError
 from replication.node.setup.config import NodeConfig, format_config, parse_config
 from replication.node.storage.database import Snapshot
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.pki import check_ca_bundle, check_certificate
-from replication.protocol.crypto.roles import CertificateError, identity_from_uris
+from replication.protocol.crypto.roles import identity_from_uris
+from replication.protocol.errors import CertificateError, ChangeError, CommandError, GenesisError
 from replication.protocol.ledger.admission import read_command, require_valid_content
 from replication.protocol.ordering import messages
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.epochs import Approvable, ChangeError, apply_change
-from replication.protocol.schema.genesis import GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.epochs import Approvable, apply_change
+from replication.protocol.schema.genesis import build_genesis, parse_genesis
 from replication.protocol.schema.records import Block, Header, QuorumCertificate, Signed
 from replication.verify import CertificateReport, ExportReport, verify_certificate, verify_export
 

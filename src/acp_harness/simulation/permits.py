@@ -22,7 +22,8 @@ from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.errors import PeerError, VerificationError
-from replication.node.core import Core, NotSigningError
+from replication.node.core import Core
+from replication.node.errors import NotSigningError
 from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.permits.core.restrictions import RestrictionLookup
 from replication.policy.evaluation import Answer, Evaluation

@@ -30,15 +30,16 @@ from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError
-from replication.node.core import Core, UnhandledMessageError
+from replication.node.core import Core
 from replication.node.core.inbox import Inbox
+from replication.node.errors import UnhandledMessageError
 from replication.protocol.crypto.keys import verifications
+from replication.protocol.errors import BlockRefusedError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.results import Outcome
 from replication.protocol.ledger.state import State
 from replication.protocol.ordering.messages import MESSAGES, Message, Proposed
-from replication.protocol.ordering.validation import BlockRefusedError
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,

@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from agent_consensus.formats.canonical import MAX_INTEGER
-from replication.errors import PeerError
+from replication._util.errors import MalformedError
 
 T = TypeVar("T")
 
@@ -63,14 +63,6 @@ else:
             value = self._compute(instance)
             instance.__dict__[self._name] = value
             return value
-
-
-class MalformedError(PeerError, reason="MALFORMED"):
-    """A message or file is not the canonical JSON encoding of the expected type.
-
-    The data was edited, reformatted or truncated, or was written by an incompatible release. Use an unmodified copy,
-    and check that both sides run compatible releases.
-    """
 
 
 class CanonicalStruct(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):

@@ -29,6 +29,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
+from replication._util.errors import KeyFileError
 from replication._util.host.descriptors import DIRECTORY, opened
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError
@@ -48,14 +49,6 @@ _PRIVATE_MODE: Final = 0o600
 _GROUP_AND_OTHER: Final = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_ENTER: Final = stat.S_IXGRP | stat.S_IXOTH
 _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
-
-
-class KeyFileError(OperatorError, reason="KEY_FILE_REFUSED"):
-    """A private key or another protected file is missing, damaged, or accessible to other users.
-
-    This error also occurs if a passphrase is wrong or too short. Check the path, and correct the owner and permissions
-    with the command in the message. Replace a key that other users may have read.
-    """
 
 
 def read_file(

@@ -26,11 +26,11 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from replication._util.addresses import UNIX, split_address, unix_socket_path
+from replication._util.errors import ListenError
 from replication._util.host.descriptors import opened
 from replication._util.host.linux import O_PATH
 from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
-from replication.errors import OperatorError
 
 MAX_CONNECTIONS: Final = 2048
 """The maximum number of incoming connections. Each unauthenticated connection takes about 20 KiB, 40 MiB in total."""
@@ -91,20 +91,6 @@ _REASONS: Final = {
 
 T = TypeVar("T", bound=Hashable)
 _log = logging.getLogger(__name__)
-
-
-class ListenError(OperatorError, reason="CANNOT_LISTEN"):
-    """The server cannot listen on the configured address.
-
-    The port is in use, needs privileges, or the address does not belong to this host. Stop the other process, or choose
-    another address with the option or setting that the message names.
-    """
-
-    @property
-    def is_address_missing(self) -> bool:
-        """Whether the host lacks the address or cannot resolve its name, as happens before the network is up."""
-        cause = self.__cause__
-        return isinstance(cause, socket.gaierror) or (isinstance(cause, OSError) and cause.errno == errno.EADDRNOTAVAIL)
 
 
 def listen_at(address: str, setting: str) -> socket.socket:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
 
 from replication._util.codec import from_builtins
+from replication._util.errors import ConfigError
 from replication.errors import OperatorError
 
 T = TypeVar("T")
@@ -58,13 +59,6 @@ def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[O
         raise error_class(f"{origin} is not valid TOML: {error}") from error
     except (ValueError, RecursionError) as error:
         raise error_class(f"{origin}: {error!s:.300}") from error
-
-
-class ConfigError(OperatorError, ValueError, reason="CONFIG_INVALID"):
-    """A setting is invalid, or config.toml or the settings file cannot be read or written.
-
-    Correct the key or the file that the message names. The configuration reference lists the valid values.
-    """
 
 
 def reject_setting(key: str, value: object, requirement: str) -> NoReturn:

@@ -12,11 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from replication._util.files import MAX_PEM_BYTES, KeyFileError, read_file, read_private, sync_directory, write_file
+from replication._util.errors import KeyFileError
+from replication._util.files import MAX_PEM_BYTES, read_file, read_private, sync_directory, write_file
 from replication._util.host.descriptors import file_version
 from replication.errors import OperatorError
 from replication.protocol.crypto.pki import require_key_pair
-from replication.protocol.crypto.roles import CertificateError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateError
 
 POLL_SECONDS: Final = 1.0
 """The interval between checks for changed TLS files. Each check costs one stat(2) call per file."""

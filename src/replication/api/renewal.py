@@ -31,7 +31,8 @@ from weakref import WeakSet
 import msgspec
 
 from replication._util.addresses import is_address
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file, write_private
 from replication._util.host.descriptors import DIRECTORY, lock_within, opened
 from replication._util.http_client import REQUEST_HEADERS, fetch
@@ -55,13 +56,13 @@ from replication.protocol.crypto.renewal_messages import (
     RENEW_PATH,
     IssuerFile,
     Refusal,
-    RenewalError,
     RenewalRequest,
     RenewalResponse,
     create_request,
 )
 from replication.protocol.crypto.revocation import revocation_entries
-from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateError, Identity
+from replication.protocol.crypto.roles import SIGNING_ROLES, Identity
+from replication.protocol.errors import CertificateError, RenewalError
 
 REQUEST_SECONDS: Final = 5.0
 """The time limit of one request to the issuer."""

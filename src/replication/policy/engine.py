@@ -26,8 +26,8 @@ from replication._util.limits import truncate_text
 from replication._util.logs import describe
 from replication._util.ratelimit import RateLimiter
 from replication.consensus.approval import PERMIT
-from replication.errors import OperatorError
 from replication.policy.cel import short_text
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import DENY_CACHE_SECONDS, Answer, Diagnostic, Evaluation
 from replication.protocol.schema.permits import PROBE_NAME, PermitRequest
 from replication.protocol.schema.restrictions import Restriction
@@ -52,14 +52,6 @@ _COUNTERPARTS: Final = {
 """The word that a policy's author probably meant, if the policy confuses tool calls and proposals."""
 
 _log = logging.getLogger(__name__)
-
-
-class PolicyError(OperatorError, reason="POLICY_INVALID"):
-    """A policy cannot be loaded.
-
-    A policy file is unreadable or invalid, or a Python function cannot be loaded.
-    Correct the file, rule or key that the message names, and check the result with `acp policy test`.
-    """
 
 
 class ReleasedHold(TypedDict):

@@ -17,7 +17,7 @@ from typing import Final
 
 from replication._util.files import read_file, write_file
 from replication._util.toml import parse_toml
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import read_policy
 from replication.policy.modules import MAX_SOURCE_BYTES
 

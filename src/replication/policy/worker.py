@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from replication.policy.checks.protected_paths import cluster_paths
-from replication.policy.engine import PolicyError, WorkerInput, lost_evaluation
+from replication.policy.engine import WorkerInput, lost_evaluation
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.modules import Module

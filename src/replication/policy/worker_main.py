@@ -25,7 +25,8 @@ from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
 from replication._util.host.memory import resident_bytes
-from replication.policy.engine import PolicyError, PolicyInput, WorkerInput, decoded, load_python_policy
+from replication.policy.engine import PolicyInput, WorkerInput, decoded, load_python_policy
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
 from replication.policy.modules import Module, pin_modules
 from replication.policy.settings import PolicySettings

@@ -13,9 +13,11 @@ import pytest
 
 from replication._util import files as private_files
 from replication._util.codec import encode
-from replication._util.files import KeyFileError, seal, write_private
+from replication._util.errors import KeyFileError
+from replication._util.files import seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
-from replication.admin.hosts.backups import BackupError, back_up, restore
+from replication.admin.errors import BackupError
+from replication.admin.hosts.backups import back_up, restore
 from replication.cli.common.main import ExitCode, main
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config

@@ -17,7 +17,8 @@ from replication.admin.hosts.backups import back_up, restore
 from replication.errors import OperatorError
 from replication.node.setup.directory import check_node_dir
 from replication.protocol.crypto.pki import issuing_ca
-from replication.protocol.crypto.roles import CertificateForeignError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateForeignError
 
 
 class EnrolledCluster:

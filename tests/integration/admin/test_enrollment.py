@@ -16,18 +16,13 @@ from tests.support.protocol.certificates import issue
 from acp_harness.faults.kinds.hosts import add_host
 from replication._util.codec import encode_pretty
 from replication._util.files import write_private
-from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses
+from replication.admin.enrollment.addresses import plan_addresses
 from replication.admin.enrollment.ca import renew_expiring, renew_locally
 from replication.admin.enrollment.enroll import DEFAULT_RULES, found
-from replication.admin.enrollment.join_request import (
-    EnrollmentError,
-    Invitation,
-    JoinRequest,
-    make_request,
-    parse_request,
-)
+from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request, parse_request
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
+from replication.admin.errors import ClusterPlanError, EnrollmentError
 from replication.api.client import ClientConfig
 from replication.errors import OperatorError
 from replication.node.setup.directory import check_node_dir
@@ -35,7 +30,7 @@ from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import create_ca, create_csr
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.genesis import GenesisError
+from replication.protocol.errors import GenesisError
 
 INVITATION = Invitation("test", "ab" * 32, create_ca("test")[0].decode())
 

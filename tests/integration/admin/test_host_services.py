@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from replication._util.files import KeyFileError
+from replication._util.errors import KeyFileError
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import parse_policy
 from replication.admin.hosts import host_services

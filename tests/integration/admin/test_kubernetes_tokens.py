@@ -12,8 +12,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from tests.support.admin.kubernetes_tokens import ACCOUNT, DISCOVERY_PATH, KEYS_PATH, TokenSigner, token_signer
 
+from replication.admin.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
 from replication.admin.issuer import kubernetes
-from replication.admin.issuer.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
 from replication.admin.issuer.kubernetes import KEYS_SECONDS, REFETCH_SECONDS, TokenVerifier, fetch_keys
 
 AUDIENCE = "acp:cluster"

@@ -11,7 +11,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from acp_harness.faults.kinds.hosts import add_host
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError
 from replication.admin.enrollment import ca, pins
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api import local_socket

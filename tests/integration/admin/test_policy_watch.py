@@ -9,7 +9,7 @@ import pytest
 
 from replication.admin.enrollment.provision import parse_policy, provision_cluster
 from replication.admin.local.policy_watch import PolicyWatch
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 
 FILES = {"a.toml": '[[check]]\nname = "mine"\nentry = "checks:mine"\n', "b.toml": 'agents = ["b"]\n', "checks.py": "1"}
 

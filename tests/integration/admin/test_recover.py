@@ -27,8 +27,9 @@ from replication.errors import ReplicationError
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.pki import create_ca
+from replication.protocol.errors import GenesisError
 from replication.protocol.schema.epochs import UpdateRules, Voter, prove_possession
-from replication.protocol.schema.genesis import Genesis, GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.protocol.schema.recovery import CarriedHold, number_holds
 from replication.protocol.schema.status_list import StatusList
 from replication.protocol.schema.voting_rules import ClusterRules

@@ -11,20 +11,19 @@ from types import SimpleNamespace
 import pytest
 
 from replication._util import files as private_files
-from replication._util.files import KeyFileError
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError, KeyFileError
 from replication.admin.enrollment import pins
-from replication.admin.enrollment.join_request import EnrollmentError
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import configure, provision_cluster
+from replication.admin.errors import BackupError, EnrollmentError
 from replication.admin.hosts.backup_schedule import BackupSeries
-from replication.admin.hosts.backups import BackupError, back_up, restore, restore_settings
+from replication.admin.hosts.backups import back_up, restore, restore_settings
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
 from replication.errors import CallerError
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.setup.config import LogSettings, NodeConfig, read_config, read_settings
 from replication.node.setup.directory import NodeDirectory, check_access
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
 
 RULES = 'proposal = [{ when = "true", vote = "reject", reason = "no" }]\n'

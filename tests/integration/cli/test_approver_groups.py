@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.enrollment.join_request import EnrollmentError
 from replication.admin.enrollment.provision import parse_policy, provision_cluster
+from replication.admin.errors import EnrollmentError
 from replication.consensus.approval import ApprovalRules
 from replication.protocol.schema.voting_rules import ClusterRules
 

@@ -14,12 +14,12 @@ import msgspec
 import pytest
 
 from replication._util.codec import encode
-from replication._util.files import KeyFileError
+from replication._util.errors import KeyFileError
 from replication.admin.enrollment.ca import load_ca
+from replication.admin.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
 from replication.admin.hosts import host_services
 from replication.admin.issuer import administration
 from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
 from replication.admin.issuer.joining import UNFINISHED_FILE, JoinOptions
 from replication.admin.issuer.tokens import Charter, Token
 from replication.cli.common import installed_host

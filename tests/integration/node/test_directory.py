@@ -14,23 +14,27 @@ from pathlib import Path
 import pytest
 from tests.support.protocol.certificates import issue
 
-from replication._util.files import KeyFileError, write_private
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError, KeyFileError
+from replication._util.files import write_private
 from replication.cli.common.options import ConnectionOptions
 from replication.errors import OperatorError
+from replication.node.errors import NodeDirectoryError, NodeDirectoryInUseError
 from replication.node.setup.config import NodeConfig, write_config
-from replication.node.setup.directory import (
-    NodeDirectory,
-    NodeDirectoryError,
-    NodeDirectoryInUseError,
-    check_node_dir,
-    open_node_dir,
-)
+from replication.node.setup.directory import NodeDirectory, check_node_dir, open_node_dir
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto import pki, roles
 from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.errors import (
+    CertificateError,
+    CertificateExpiredError,
+    CertificateForeignError,
+    CertificateMalformedError,
+    CertificateNotYetValidError,
+    CertificateWrongRoleError,
+    GenesisError,
+)
 from replication.protocol.schema.epochs import Voter, prove_possession
-from replication.protocol.schema.genesis import GenesisDocument, GenesisError, build_genesis
+from replication.protocol.schema.genesis import GenesisDocument, build_genesis
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 
@@ -263,7 +267,7 @@ def test_joining_node_skips_genesis_key_check(node_dir: NodeDirectory, cluster: 
     write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", join_existing=True))
     assert check_node_dir(node_dir.path).signing_key.public_key == newcomer.public_key
     write_config(node_dir.config, NodeConfig("node-9", "127.0.0.1:7001", join_existing=True))
-    with pytest.raises(roles.CertificateError, match="node-1"):  # The TLS certificate still names node-1.
+    with pytest.raises(CertificateError, match="node-1"):  # The TLS certificate still names node-1.
         check_node_dir(node_dir.path)
 
 
@@ -276,13 +280,13 @@ def test_open_node_dir_with_another_voters_signing_key_raises(node_dir: NodeDire
 
 def test_open_node_dir_with_another_voters_tls_certificate_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     cluster.issue(node_dir, name="node-2")
-    with pytest.raises(roles.CertificateWrongRoleError, match=r"node\.crt: .* node-2"), open_node_dir(node_dir.path):
+    with pytest.raises(CertificateWrongRoleError, match=r"node\.crt: .* node-2"), open_node_dir(node_dir.path):
         pass
 
 
 def test_open_node_dir_with_admin_tls_certificate_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     cluster.issue(node_dir, role=roles.Role.ADMIN)
-    with pytest.raises(roles.CertificateWrongRoleError, match="admin"), open_node_dir(node_dir.path):
+    with pytest.raises(CertificateWrongRoleError, match="admin"), open_node_dir(node_dir.path):
         pass
 
 
@@ -290,7 +294,7 @@ def test_open_node_dir_with_tls_certificate_for_another_cluster_raises(
     node_dir: NodeDirectory, cluster: Cluster
 ) -> None:
     cluster.issue(node_dir, cluster="00" * 32)
-    with pytest.raises(roles.CertificateForeignError), open_node_dir(node_dir.path):
+    with pytest.raises(CertificateForeignError), open_node_dir(node_dir.path):
         pass
 
 
@@ -298,14 +302,14 @@ def test_open_node_dir_with_tls_certificate_from_untrusted_ca_raises(
     node_dir: NodeDirectory, other_cluster: Cluster
 ) -> None:
     other_cluster.issue(node_dir)
-    with pytest.raises(roles.CertificateForeignError, match=r"node\.crt"), open_node_dir(node_dir.path):
+    with pytest.raises(CertificateForeignError, match=r"node\.crt"), open_node_dir(node_dir.path):
         pass
 
 
 def test_open_node_dir_with_another_clusters_ca_file_raises(node_dir: NodeDirectory, other_cluster: Cluster) -> None:
     node_dir.ca_certificate_file.write_bytes(other_cluster.ca_certificate)
     with (
-        pytest.raises(roles.CertificateForeignError, match=r"install this cluster's ca\.crt"),
+        pytest.raises(CertificateForeignError, match=r"install this cluster's ca\.crt"),
         open_node_dir(node_dir.path),
     ):
         pass
@@ -318,10 +322,10 @@ def test_check_node_dir_with_tls_certificate_outside_its_validity_raises(
     cluster.issue(node_dir, not_before=now - 29 * DAY)
     assert check_node_dir(node_dir.path).config.id == "node-1"
     cluster.issue(node_dir, not_before=now - 31 * DAY)
-    with pytest.raises(roles.CertificateExpiredError, match=r"node\.crt: .* expired"):
+    with pytest.raises(CertificateExpiredError, match=r"node\.crt: .* expired"):
         check_node_dir(node_dir.path)
     cluster.issue(node_dir, not_before=now + DAY)
-    with pytest.raises(roles.CertificateNotYetValidError):
+    with pytest.raises(CertificateNotYetValidError):
         check_node_dir(node_dir.path)
 
 
@@ -330,7 +334,7 @@ def test_open_node_dir_with_mismatched_tls_key_raises(node_dir: NodeDirectory, c
     cluster.issue(node_dir)
     node_dir.tls_certificate.write_bytes(certificate)
     with (
-        pytest.raises(roles.CertificateMalformedError, match=r"node\.key: .* does not match"),
+        pytest.raises(CertificateMalformedError, match=r"node\.key: .* does not match"),
         open_node_dir(node_dir.path),
     ):
         pass

@@ -21,11 +21,11 @@ from tests.support.node.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer,
 from tests.support.node.http2 import Connection, tls_context
 from tests.support.protocol.certificates import issue
 
+from replication.node.errors import RequestRejectedError
 from replication.node.rpc.interceptor import ACCESS
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import ConcurrencyQuota
-from replication.node.runtime.status import RequestRejectedError
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.pki import create_ca
 from replication.protocol.crypto.roles import Identity, Role

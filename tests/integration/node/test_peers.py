@@ -21,6 +21,7 @@ from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.errors import PeerError, ReplicationError
+from replication.node.errors import PeerUnreachableError
 from replication.node.rpc import peer_service
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.rpc.peer_service import UNVERIFIED_PEERS, PeerService
@@ -36,7 +37,6 @@ from replication.node.runtime.peers import (
     MESSAGE_OVERHEAD_BYTES,
     PeerConnections,
     PeerCredentials,
-    PeerUnreachableError,
     SendQueue,
     frame_of,
     read_page,

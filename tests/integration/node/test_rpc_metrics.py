@@ -22,10 +22,10 @@ from acp_harness.faults.testbed.proxy import Impairment, LinkProxy
 from replication._util.logs import CALL_ID, LineFormatter
 from replication._util.names import is_id
 from replication.api.channels import CALL_ID_KEY
+from replication.node.errors import RequestRejectedError
 from replication.node.runtime import counters
 from replication.node.runtime.counters import RpcMetrics, grpc_status_name
 from replication.node.runtime.quotas import LOG_LINE_BURST
-from replication.node.runtime.status import RequestRejectedError
 from replication.protocol.crypto.roles import Role
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,6 @@ from replication._util.limits import MAX_TEXT
 from replication.consensus import VoteValue
 from replication.errors import OperatorError
 from replication.policy.engine import (
-    PolicyError,
     PolicyErrorLog,
     PolicyResult,
     ProposalInput,
@@ -23,6 +22,7 @@ from replication.policy.engine import (
     import_function,
     load_python_policy,
 )
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy

@@ -24,7 +24,8 @@ from replication.policy.checks import budget
 from replication.policy.checks.origin import conversation_cache, values
 from replication.policy.checks.origin.check import OriginCheck
 from replication.policy.checks.origin.conversation import Conversation
-from replication.policy.engine import EncodedCall, PolicyError
+from replication.policy.engine import EncodedCall
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy

@@ -13,7 +13,8 @@ import pytest
 
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
-from replication.policy.engine import PolicyError, ProposalInput
+from replication.policy.engine import ProposalInput
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator

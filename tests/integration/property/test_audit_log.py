@@ -28,10 +28,11 @@ from replication.node.storage.database import Store
 from replication.node.storage.proofs import export_lines
 from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.keys import Signer
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.state import OpenProposal, State
 from replication.protocol.ledger.validate import check_command
-from replication.protocol.ordering.application import Body, CommandError
+from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
 from replication.protocol.schema.permits import PermitRequest

@@ -19,8 +19,8 @@ from tests.support.protocol.recorder import Recorder
 
 from agent_consensus.formats.names import covers, decode_name, descendant, encode_name, is_agent, is_family, lineage
 from replication.errors import VerificationError
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.verify.tally import check_target
 from replication.verify import verify_certificate, verify_export
 

@@ -6,7 +6,8 @@ import nacl.bindings
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.protocol.crypto.keys import KeyRefusedError, SigningKey, validate_public_key, verify
+from replication.protocol.crypto.keys import SigningKey, validate_public_key, verify
+from replication.protocol.errors import KeyRefusedError
 
 ORDER_8 = bytes.fromhex("c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a")
 raw_keys = st.binary(min_size=32, max_size=32)

@@ -20,9 +20,10 @@ from replication._util.codec import encode_pretty
 from replication._util.names import is_voter_id
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import check_certificate, create_ca
-from replication.protocol.crypto.roles import CertificateError, Role, identity_from_uris, server_name
+from replication.protocol.crypto.roles import Role, identity_from_uris, server_name
+from replication.protocol.errors import CertificateError, GenesisError
 from replication.protocol.schema.epochs import Voter, prove_possession
-from replication.protocol.schema.genesis import GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.genesis import GenesisDocument, build_genesis, parse_genesis
 from replication.protocol.schema.voting_rules import ClusterRules
 
 NONCE = "00" * 32

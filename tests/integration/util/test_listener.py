@@ -11,7 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from replication._util.listener import ListenError, listen_at
+from replication._util.errors import ListenError
+from replication._util.listener import listen_at
 from replication._util.logs import LineFormatter, configure_logging
 
 

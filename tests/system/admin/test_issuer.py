@@ -31,14 +31,9 @@ from replication._util.http import Message, Receive, Send, serve_http
 from replication._util.limits import DAY_MS
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import load_ca
-from replication.admin.enrollment.join_request import (
-    EnrollmentError,
-    Invitation,
-    JoinRequest,
-    make_request,
-    parse_request,
-)
+from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request, parse_request
 from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.errors import EnrollmentError
 from replication.admin.issuer import administration, admission, errors, joining, service
 from replication.admin.issuer.administration import IssuerPlan, NewCluster
 from replication.admin.issuer.admission import Issuer
@@ -59,8 +54,9 @@ from replication.node.setup.config import read_config
 from replication.policy.settings import PolicySettings
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.crypto.renewal_messages import ISSUER_FILE, RENEW_PATH, Refusal, RenewalError, create_request
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE, RENEW_PATH, Refusal, create_request
 from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import RenewalError
 from replication.protocol.schema.genesis import Genesis, build_genesis, parse_genesis
 from replication.verify import EpochChain
 

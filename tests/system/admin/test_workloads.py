@@ -16,18 +16,19 @@ from tests.support.admin.kubernetes_tokens import ACCOUNT, TokenSigner, token_si
 
 from replication._util.limits import DAY_MS
 from replication.admin.enrollment.join_request import make_request
+from replication.admin.errors import IssuerUnavailableError, TokenMismatchError, TokenUnknownError
 from replication.admin.issuer import workloads
 from replication.admin.issuer.connection import IssuerConnection
 from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import IssuerUnavailableError, TokenMismatchError, TokenUnknownError
 from replication.admin.issuer.joining import JoinOptions, join
 from replication.admin.issuer.messages import Admission
 from replication.admin.issuer.tokens import Token, parse_token
 from replication.api.credentials import credential_paths
 from replication.cli.common.main import ExitCode
 from replication.protocol.crypto import pki
-from replication.protocol.crypto.renewal_messages import ISSUER_FILE, RenewalError
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import RenewalError
 
 pytestmark = pytest.mark.slow
 

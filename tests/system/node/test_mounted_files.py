@@ -16,7 +16,8 @@ pytestmark = pytest.mark.slow
 
 CHECK = """
 import os, pathlib, sys
-from replication._util.files import KeyFileError, read_private, require_protected
+from replication._util.errors import KeyFileError
+from replication._util.files import read_private, require_protected
 os.setgroups([20002])
 os.setgid(20001)
 os.setuid(20001)

@@ -10,8 +10,8 @@ from tests.support.protocol.approvers import enrolled
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from replication._util.codec import encode
-from replication.admin.enrollment.addresses import ClusterPlanError
 from replication.admin.enrollment.provision import parse_policy
+from replication.admin.errors import ClusterPlanError
 from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replication._util.addresses import split_address
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError
 from replication.errors import OperatorError
 from replication.node.setup.config import (
     MAX_CONFIG_BYTES,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from replication.node.errors import RequestRejectedError
 from replication.node.rpc.client_service import IdempotencyCache
 from replication.node.runtime import quotas
-from replication.node.runtime.status import RequestRejectedError
 
 
 class Work:

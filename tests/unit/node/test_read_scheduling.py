@@ -13,9 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replication._util.codec import encode
+from replication.node.errors import NodeStoppingError
 from replication.node.rpc import client_service
 from replication.node.runtime import quotas
-from replication.node.runtime.driver import Driver, NodeStoppingError
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.quotas import CALLER, Account, ReadScheduler
 from replication.node.storage.database import Store

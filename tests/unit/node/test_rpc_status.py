@@ -28,20 +28,23 @@ from replication.errors import (
     StorageError,
     UnknownProposalError,
 )
-from replication.node.core import NotSigningError
-from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
+from replication.node.errors import (
+    NodeStoppingError,
+    NoQuorumError,
+    NotSigningError,
+    RequestRejectedError,
+    StoreDamagedError,
+)
 from replication.node.runtime.status import (
     STATUS_BY_REASON,
     Failure,
-    RequestRejectedError,
     RpcReason,
     failure_of,
     field_error,
     reason_for_field,
     rich_status,
 )
-from replication.node.storage.database import StoreDamagedError
-from replication.protocol.crypto.roles import CertificateExpiredError
+from replication.protocol.errors import CertificateExpiredError
 from replication.protocol.ledger.results import Reason
 
 Status = grpc.StatusCode

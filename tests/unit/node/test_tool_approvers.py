@@ -14,7 +14,7 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
 from replication.policy.approvers import approver_policy_of, groups_for, require_file_groups
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
 from replication.protocol.schema.connections import CONNECT

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.policy.checks.explanations import explain, reason_for
 from replication.policy.checks.findings import Finding
 from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation

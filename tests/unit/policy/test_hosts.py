@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replication.policy.connections import evaluate_connection
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.protocol.schema.connections import CONNECT, Destination
 from replication.ui.text.calls import ProposedCall, call_lines, call_parts, render_call

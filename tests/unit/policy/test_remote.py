@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from replication._util.toml import ConfigError
+from replication._util.errors import ConfigError
 from replication.node.setup.config import format_config, parse_config
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
 from replication.policy.settings import PolicyKind, PolicySettings

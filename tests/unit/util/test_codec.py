@@ -16,16 +16,8 @@ from hypothesis import strategies as st
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key, sample_ledger
 
 from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
-from replication._util.codec import (
-    MalformedError,
-    decode,
-    decode_pretty,
-    digest_of,
-    encode,
-    encode_pretty,
-    from_builtins,
-    type_tag,
-)
+from replication._util.codec import decode, decode_pretty, digest_of, encode, encode_pretty, from_builtins, type_tag
+from replication._util.errors import MalformedError
 from replication.protocol.ordering.messages import Message
 from replication.protocol.schema.records import Block, Entry, Signed, Vote
 from replication.protocol.schema.voting_rules import ClusterRules

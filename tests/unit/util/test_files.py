@@ -13,8 +13,8 @@ from typing import NoReturn
 import pytest
 
 from replication._util import files
+from replication._util.errors import KeyFileError
 from replication._util.files import (
-    KeyFileError,
     read_file,
     read_private,
     require_owned,

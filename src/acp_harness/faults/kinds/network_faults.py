@@ -22,7 +22,8 @@ from acp_harness.faults.testbed.proxy import CLIENTS, Impairment, links_touching
 from replication._util.files import write_private
 from replication.admin.enrollment.ca import load_ca
 from replication.api.messages import ClusterStatus
-from replication.protocol.crypto.roles import CertificateExpiredError, Identity, Role
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import CertificateExpiredError
 
 Direction = Literal["both", "outgoing", "incoming"]
 Period = Annotated[float, Meta(ge=0.02, le=600)]

@@ -23,7 +23,7 @@ from replication.admin.local.local_cluster import ACP
 from replication.api.client import AsyncClient
 from replication.api.messages import ClusterStatus
 from replication.errors import RemoteError
-from replication.node.setup.directory import NodeDirectoryInUseError
+from replication.node.errors import NodeDirectoryInUseError
 
 STARTUP_SECONDS: Final = 30.0
 """The time that a starting node has to respond to a request, or to refuse to run."""

@@ -37,7 +37,8 @@ from acp_harness.simulation.deployment.cluster import (
 from acp_harness.simulation.deployment.process import Process
 from acp_harness.simulation.deployment.requests import LARGE_OBJECT, Knowledge
 from agent_consensus.calls import ToolCall
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
 from replication.api import messages

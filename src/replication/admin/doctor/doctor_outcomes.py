@@ -11,7 +11,8 @@ from typing import Final
 
 from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.api.messages import ClusterStatus, Refusal
-from replication.enforcer.gate.cache import StatusListUnusableError, ahead_error
+from replication.enforcer.errors import StatusListUnusableError
+from replication.enforcer.gate.cache import ahead_error
 from replication.errors import ReplicationError
 from replication.node.core.dry_run import Operation
 from replication.protocol.ledger.results import Reason

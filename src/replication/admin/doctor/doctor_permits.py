@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication._util.grouping import group_by_key
 from replication.admin.doctor.checks import Availability, Finding, Severity
 from replication.admin.doctor.doctor_archives import diagnose_archives

@@ -10,7 +10,8 @@ from itertools import count, islice
 from typing import Final
 
 from replication._util.addresses import is_address, is_loopback, split_address
-from replication.errors import CallerError, OperatorError
+from replication.admin.errors import ClusterPlanError
+from replication.errors import OperatorError
 
 DEFAULT_BASE_PORT: Final = 7001
 DEFAULT_METRICS_PORT: Final = 9101
@@ -21,13 +22,6 @@ PORT_RANGE: Final = range(20_000, 32_000)
 
 The range is below Linux's ephemeral ports, so an outgoing connection cannot take a port before its node starts.
 """
-
-
-class ClusterPlanError(CallerError):
-    """The requested node count, hosts, ports or policies are invalid, so no cluster was created.
-
-    Correct the option that the message names and run the command again.
-    """
 
 
 def plan_addresses(nodes: int, hosts: Sequence[str], base_port: int | None) -> list[str]:

@@ -29,10 +29,12 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from agent_consensus.formats.names import EVERY_TARGET
-from replication._util.codec import MalformedError, decode_pretty
+from replication._util.codec import decode_pretty
+from replication._util.errors import MalformedError
 from replication._util.files import read_file, read_private, write_file, write_private
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.join_request import EnrollmentError, Invitation
+from replication.admin.enrollment.join_request import Invitation
+from replication.admin.errors import EnrollmentError
 from replication.api.credentials import credential_paths, finish_installation, install_certificate, read_key_pair
 from replication.api.methods import OPERATORS
 from replication.api.renewal import Renewer, is_joined
@@ -55,7 +57,8 @@ from replication.protocol.crypto.pki import (
     sign_csr,
     validity_start,
 )
-from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
+from replication.protocol.crypto.roles import SIGNING_ROLES, Identity, Role
+from replication.protocol.errors import CertificateForeignError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.genesis_file import load_genesis
 

@@ -31,13 +31,9 @@ from replication.admin.enrollment.ca import (
     INVITATION_FILE,
     wrap_write_errors,
 )
-from replication.admin.enrollment.join_request import (
-    EnrollmentError,
-    Invitation,
-    JoinRequest,
-    make_request,
-)
+from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
+from replication.admin.errors import EnrollmentError
 from replication.api.credentials import credential_paths, install_certificate, read_key_pair
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory

@@ -13,29 +13,15 @@ from __future__ import annotations
 import msgspec
 
 from replication._util.addresses import is_address
-from replication._util.codec import (
-    Digest,
-    MalformedError,
-    TaggedStruct,
-    decode_pretty,
-    encode_pretty,
-    signing_input,
-)
+from replication._util.codec import Digest, TaggedStruct, decode_pretty, encode_pretty, signing_input
+from replication._util.errors import MalformedError
 from replication._util.names import is_voter_id
-from replication.errors import OperatorError
+from replication.admin.errors import EnrollmentError
 from replication.protocol.crypto.keys import SigningKey, verify
 from replication.protocol.crypto.pki import create_csr, csr_public_key, fingerprint
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 from replication.protocol.schema.epochs import Voter, admit, prove_possession
 from replication.protocol.schema.genesis import Genesis
-
-
-class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):
-    """An enrollment or TLS certificate operation was rejected.
-
-    A join request or a certificate is invalid or meant for another cluster, or a directory is not in the expected
-    state. Follow the advice in the message.
-    """
 
 
 class Invitation(TaggedStruct, frozen=True, tag="invitation"):

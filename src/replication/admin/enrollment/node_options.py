@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from replication._util.files import require_protected
-from replication.admin.enrollment.join_request import EnrollmentError
+from replication.admin.errors import EnrollmentError
 from replication.node.setup.config import (
     MonitoringSettings,
     NodeConfig,

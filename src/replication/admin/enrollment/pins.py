@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from replication._util.errors import ConfigError
 from replication._util.files import MAX_PEM_BYTES, locked_directory, read_file, write_file
-from replication._util.toml import ConfigError
 from replication.api.methods import OPERATORS
 from replication.errors import CallerError, prefix_errors
 from replication.node.setup.config import NodeConfig, file_with, parse_config, write_config

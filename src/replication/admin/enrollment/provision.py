@@ -25,7 +25,7 @@ from typing import Any, Final
 from replication._util.files import write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses, plan_metrics
+from replication.admin.enrollment.addresses import plan_addresses, plan_metrics
 from replication.admin.enrollment.ca import INVITATION_FILE, load_ca
 from replication.admin.enrollment.enroll import (
     DEFAULT_RULES,
@@ -39,6 +39,7 @@ from replication.admin.enrollment.enroll import (
 )
 from replication.admin.enrollment.join_request import parse_request
 from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.errors import ClusterPlanError
 from replication.api.credentials import credential_paths
 from replication.errors import OperatorError
 from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config

@@ -17,8 +17,9 @@ import msgspec
 from msgspec import Struct
 
 from replication._util.files import sync_directory
+from replication.admin.errors import JournalError
 from replication.api.messages import ExecutionOutcome
-from replication.errors import OperatorError, StorageError
+from replication.errors import StorageError
 
 _FILE_MODE: Final = 0o600
 
@@ -40,15 +41,6 @@ _IS_LATEST: Final = "id = (SELECT MAX(id) FROM attempts WHERE digest = ?)"
 
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """The SQLite result codes that indicate a damaged file. A damaged schema causes the generic `SQLITE_ERROR`."""
-
-
-class JournalError(OperatorError, reason="JOURNAL_UNUSABLE"):
-    """The executor's journal is damaged, or another executor is using it.
-
-    Give each executor its own directory. If the journal is damaged, check the disk and move the file away. Without its
-    journal, the executor may repeat actions whose receipts never reached the cluster. A repeated action has the same
-    idempotency key as the first attempt.
-    """
 
 
 class Attempt(Struct, frozen=True):

@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final, NoReturn
 
-from replication.admin.hosts.backups import BackupError
+from replication.admin.errors import BackupError
 from replication.errors import ReplicationError
 
 RETRY_SECONDS: Final = 60.0

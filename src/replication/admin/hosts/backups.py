@@ -43,13 +43,16 @@ from typing import BinaryIO, Final, NamedTuple
 import grpc
 
 from agent_consensus.formats.canonical import MAX_INTEGER
-from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
+from replication._util.codec import Number, TaggedStruct, decode, encode
+from replication._util.errors import MalformedError
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
+from replication.admin.errors import BackupError
 from replication.admin.hosts.health import local_channel
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
+from replication.node.errors import NodeDirectoryInUseError
 from replication.node.runtime.peers import fetching
 from replication.node.setup.config import (
     TABLES,
@@ -60,13 +63,7 @@ from replication.node.setup.config import (
     parse_config,
     read_config,
 )
-from replication.node.setup.directory import (
-    CheckedNodeDirectory,
-    NodeDirectory,
-    NodeDirectoryInUseError,
-    check_node_dir,
-    open_node_dir,
-)
+from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, check_node_dir, open_node_dir
 from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
 from replication.node.storage.database import Store, Write
@@ -102,14 +99,6 @@ class _Log(NamedTuple):
     height: int = 0
     checkpoint: int = 0
     lines: Iterable[bytes] = ()
-
-
-class BackupError(OperatorError, reason="BACKUP_REFUSED"):
-    """A backup could not be created or restored, or archives could not be copied. No data was lost.
-
-    Common causes are a target file that already exists, a full disk, a truncated or modified backup, and a node
-    directory that still has a database. Fix the cause that the message names, or use another backup.
-    """
 
 
 class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):

@@ -20,7 +20,8 @@ from typing import Any, Final
 from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
-from replication.errors import CallerError, OperatorError
+from replication.admin.errors import ServiceError
+from replication.errors import CallerError
 from replication.node.setup.config import read_settings
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.source_files import POLICY_FILES, SourceFiles
@@ -38,14 +39,6 @@ MAX_FILE_BYTES: Final = 16 * 1024 * 1024
 
 _SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", re.ASCII)
 _PLAIN_WORD: Final = re.compile(r"[\w@%+=:,./\[\]-]+", re.ASCII)
-
-
-class ServiceError(OperatorError, reason="SERVICE_FAILED"):
-    """systemd could not enable or start a service.
-
-    The message ends with the service's log. Correct the cause, and repeat the command. The same token works again on a
-    host that has already joined with it.
-    """
 
 
 @dataclass(frozen=True, slots=True)

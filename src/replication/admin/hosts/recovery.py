@@ -19,9 +19,10 @@ from msgspec import structs
 from replication._util.codec import encode_pretty
 from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
 from replication._util.limits import MAX_GENESIS_BYTES
+from replication.admin.errors import RecoveryError
 from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
 from replication.enforcer.gate.cache import StatusListCache
-from replication.errors import OperatorError, ReplicationError
+from replication.errors import ReplicationError
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.database import genesis_header
 from replication.node.storage.proofs import epoch_proofs, export_lines
@@ -48,14 +49,6 @@ OLD_LOG_FILE: Final = "old-audit-log.jsonl"
 
 MAX_RECOVERY_BYTES: Final = MAX_GENESIS_BYTES * 3 // 4
 """The largest recovery file. The rest of a genesis file is for the founders."""
-
-
-class RecoveryError(OperatorError, reason="RECOVERY_REFUSED"):
-    """A successor cluster could not be prepared from the given sources, and nothing was changed.
-
-    A source is missing or belongs to another cluster, the sources are incomplete, or the output already exists.
-    Correct or omit the source that the message names.
-    """
 
 
 @dataclass(frozen=True, slots=True)

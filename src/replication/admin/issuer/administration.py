@@ -28,8 +28,8 @@ from replication.admin.enrollment.ca import (
     wrap_write_errors,
 )
 from replication.admin.enrollment.join_request import Invitation
+from replication.admin.errors import IssuerError
 from replication.admin.issuer.directory import CLIENT_NAME, IssuerDirectory, IssuerSettings
-from replication.admin.issuer.errors import IssuerError
 from replication.admin.issuer.founding import draft_genesis
 from replication.admin.issuer.kubernetes import fetch_keys
 from replication.admin.issuer.messages import holder_key, is_member

@@ -20,9 +20,7 @@ from msgspec.structs import replace
 from replication._util.limits import DAY_MS
 from replication._util.ratelimit import RateLimiter
 from replication.admin.enrollment.join_request import JoinRequest, parse_request
-from replication.admin.issuer import founding
-from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import (
+from replication.admin.errors import (
     IssuerUnavailableError,
     JoinConflictError,
     TokenExpiredError,
@@ -31,6 +29,8 @@ from replication.admin.issuer.errors import (
     TokenUnknownError,
     TokenUsedError,
 )
+from replication.admin.issuer import founding
+from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.membership import Membership, next_change
 from replication.admin.issuer.messages import Admission, Pending, holder_key, is_member, member_named
 from replication.admin.issuer.registry import Grant, Record, Registry
@@ -38,10 +38,11 @@ from replication.admin.issuer.tokens import Token, token_command
 from replication.admin.issuer.workloads import Pod, Workloads
 from replication.api.client import Endpoint
 from replication.protocol.crypto import pki
-from replication.protocol.crypto.renewal_messages import RenewalError, RenewalRequest, RenewalResponse, authenticate
+from replication.protocol.crypto.renewal_messages import RenewalRequest, RenewalResponse, authenticate
 from replication.protocol.crypto.roles import SIGNING_ROLES, Identity
-from replication.protocol.schema.epochs import Approvable, ChangeError, EpochError, Remove, apply_change
-from replication.protocol.schema.genesis import Genesis, GenesisError
+from replication.protocol.errors import ChangeError, EpochError, GenesisError, RenewalError
+from replication.protocol.schema.epochs import Approvable, Remove, apply_change
+from replication.protocol.schema.genesis import Genesis
 
 CERTIFICATE_BURST: Final = 10
 """The number of TLS certificates that one name can get at once, and again during each certificate lifetime."""

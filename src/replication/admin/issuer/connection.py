@@ -16,11 +16,13 @@ from typing import Any, Final, Self
 import httpx2
 
 from agent_consensus.formats.escape import printable
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.http_client import REQUEST_HEADERS, fetch
-from replication.admin.enrollment.join_request import EnrollmentError, Invitation
-from replication.admin.issuer import errors
+from replication.admin import errors
+from replication.admin.enrollment.join_request import Invitation
+from replication.admin.errors import EnrollmentError
 from replication.admin.issuer.messages import (
     AUTHORITIES_PATH,
     INVITATION_PATH,
@@ -35,7 +37,7 @@ from replication.api.renewal import issuer_headers
 from replication.errors import ReplicationError
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.renewal_messages import Refusal
-from replication.protocol.crypto.roles import CertificateError
+from replication.protocol.errors import CertificateError
 
 CONNECT_SECONDS: Final = 5.0
 

@@ -21,12 +21,13 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
-from replication._util.codec import MalformedError, Number, TaggedStruct, decode_pretty
+from replication._util.codec import Number, TaggedStruct, decode_pretty
+from replication._util.errors import MalformedError
 from replication._util.files import read_file, read_private, require_protected, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import CertificateAuthority, read_enrollment_file
-from replication.admin.issuer.errors import IssuerError
+from replication.admin.errors import IssuerError
 from replication.admin.issuer.registry import Registry, open_registry
 from replication.admin.issuer.tokens import Charter
 from replication.api.credentials import credential_paths

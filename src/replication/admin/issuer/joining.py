@@ -24,15 +24,10 @@ from replication._util.files import locked_directory, read_file, write_file
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import is_ca_dir, parse_file, read_enrollment_file, wrap_write_errors
-from replication.admin.enrollment.join_request import (
-    EnrollmentError,
-    Invitation,
-    JoinRequest,
-    parse_request,
-)
+from replication.admin.enrollment.join_request import Invitation, JoinRequest, parse_request
 from replication.admin.enrollment.node_options import NodeOptions
-from replication.admin.issuer.connection import IssuerConnection, shorten
-from replication.admin.issuer.errors import (
+from replication.admin.errors import (
+    EnrollmentError,
     IssuerResponseError,
     IssuerUnavailableError,
     TokenExpiredError,
@@ -41,6 +36,7 @@ from replication.admin.issuer.errors import (
     TokenUnknownError,
     TokenUsedError,
 )
+from replication.admin.issuer.connection import IssuerConnection, shorten
 from replication.admin.issuer.messages import Admission, holder_key, is_member, member_named, signing_key_digest
 from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, Token, parse_token
 from replication.api.credentials import credential_paths, install_certificate
@@ -51,7 +47,8 @@ from replication.node.setup.directory import NodeDirectory
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE, IssuerFile
-from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateError, Identity, Role
+from replication.protocol.crypto.roles import SIGNING_ROLES, Identity, Role
+from replication.protocol.errors import CertificateError
 from replication.protocol.schema.genesis import Genesis, parse_genesis
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis

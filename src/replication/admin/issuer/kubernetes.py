@@ -21,7 +21,7 @@ import jwt
 import msgspec
 
 from replication._util.http_client import REQUEST_HEADERS, fetch
-from replication.admin.issuer.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
+from replication.admin.errors import IssuerUnavailableError, TokenExpiredError, TokenMismatchError
 from replication.protocol.crypto import pki
 
 OWN_CLUSTER: Final = "https://kubernetes.default.svc"

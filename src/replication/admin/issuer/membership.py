@@ -15,8 +15,8 @@ from typing import Final
 
 from replication._util.codec import digest_of, encode
 from replication.admin.enrollment.join_request import JoinRequest
+from replication.admin.errors import IssuerUnavailableError, JoinConflictError
 from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import IssuerUnavailableError, JoinConflictError
 from replication.admin.issuer.messages import is_member, member_named
 from replication.admin.issuer.registry import Record
 from replication.api.client import AsyncClient, ClientConfig, Endpoint

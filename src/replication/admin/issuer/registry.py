@@ -14,7 +14,7 @@ from typing import Final
 
 from replication._util.codec import CanonicalStruct, Digest, Name, Number, decode, encode
 from replication.admin.enrollment.join_request import JoinRequest
-from replication.admin.issuer.errors import IssuerError
+from replication.admin.errors import IssuerError
 from replication.protocol.crypto.roles import Role
 
 LOCK_SECONDS: Final = 10.0

@@ -27,16 +27,17 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from replication._util.codec import MalformedError, decode, encode
-from replication._util.files import KeyFileError, write_private
+from replication._util.codec import decode, encode
+from replication._util.errors import KeyFileError, MalformedError
+from replication._util.files import write_private
 from replication._util.host.systemd import notify_ready
 from replication._util.http import connection_of, serve_http
 from replication._util.listener import listen_at
 from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
+from replication.admin.errors import IssuerError, IssuerUnavailableError
 from replication.admin.issuer.admission import Issuer
 from replication.admin.issuer.directory import CLIENT_NAME
-from replication.admin.issuer.errors import IssuerError, IssuerUnavailableError
 from replication.admin.issuer.messages import (
     AUTHORITIES_PATH,
     INVITATION_PATH,
@@ -52,7 +53,8 @@ from replication.api.credentials import install_certificate
 from replication.errors import ReplicationError
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest, RenewalResponse
-from replication.protocol.crypto.roles import CertificateExpiredError, CertificateNotYetValidError, Identity, Role
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import CertificateExpiredError, CertificateNotYetValidError
 
 OWN_CERTIFICATE_DAYS: Final = 30
 """The lifetime of the issuer's HTTPS and client certificates. It renews them when half of that time is left."""

@@ -19,7 +19,7 @@ from replication._util.addresses import is_address
 from replication._util.codec import Name, Number, digest_of
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.join_request import Invitation
-from replication.admin.issuer.errors import TokenMalformedError
+from replication.admin.errors import TokenMalformedError
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Predecessor

@@ -14,8 +14,8 @@ from typing import Final
 
 from replication._util.limits import DAY_MS
 from replication._util.ratelimit import RateLimiter
+from replication.admin.errors import IssuerUnavailableError, TokenUnknownError
 from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import IssuerUnavailableError, TokenUnknownError
 from replication.admin.issuer.kubernetes import TokenVerifier, audience_of
 from replication.admin.issuer.registry import Record
 from replication.protocol.crypto import pki

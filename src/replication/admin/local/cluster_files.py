@@ -15,7 +15,7 @@ from replication.api.local_socket import SOCKET_PATH
 from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.errors import OperatorError
 from replication.node.setup.config import input_files, read_config
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import read_record
 

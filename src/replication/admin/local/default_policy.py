@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from replication._util.files import write_file
 from replication.admin.enrollment.provision import list_node_dirs
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source

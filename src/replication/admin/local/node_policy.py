@@ -17,11 +17,12 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
+from replication._util.errors import ConfigError
 from replication._util.files import read_if_present, require_owned, write_file
 from replication._util.shell import shell_quote
 from replication._util.tasks import map_in_threads
-from replication._util.toml import ConfigError
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
+from replication.admin.errors import PolicyCopyEditedError
 from replication.admin.local.default_policy import SHADOW_FILE, with_shipped_files
 from replication.admin.local.dev_directory import is_development
 from replication.admin.local.local_cluster import running_pid
@@ -39,7 +40,7 @@ from replication.node.setup.config import NodeConfig, format_config, parse_confi
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.database import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles, read_copy, write_copy
@@ -59,13 +60,6 @@ RELOAD_SECONDS: Final = 5 * LOAD_SECONDS
 """The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""
 
 _POLICY_TABLE: Final = re.compile(r"^\[policy[].].*\n(?:(?!\[).*\n)*", re.MULTILINE)
-
-
-class PolicyCopyEditedError(OperatorError, reason="POLICY_COPY_EDITED"):
-    """A node's own copy of the policy file was edited, and installing the cluster's policy would overwrite the edit.
-
-    Move the edit to the cluster's policy file, and then run `acp policy reload --force`.
-    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from typing import Final
 
 from replication.admin.local.node_policy import followed_source, read_source
 from replication.errors import OperatorError
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import read_record
 

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from replication._util.codec import MalformedError, decode_pretty, from_builtins
+from replication._util.codec import decode_pretty, from_builtins
+from replication._util.errors import MalformedError
 from replication._util.files import read_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.toml import parse_toml

@@ -35,7 +35,8 @@ from replication.api.client.epochs import KnownEpochs
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.protocol.crypto.pki import check_certificate, require_key_pair
-from replication.protocol.crypto.roles import CertificateError, CertificateExpiredError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateError, CertificateExpiredError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.epochs import EpochChain

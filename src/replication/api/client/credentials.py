@@ -15,7 +15,8 @@ from replication.api.credentials import POLL_SECONDS, FileStamps, credential_pat
 from replication.api.renewal import Renewer, is_joined
 from replication.errors import ConnectionSettingsError, OperatorError
 from replication.protocol.crypto.pki import check_certificate, identity_from_certificate, require_key_pair
-from replication.protocol.crypto.roles import CertificateError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateError
 
 _log = logging.getLogger(__name__)
 

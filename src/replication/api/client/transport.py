@@ -63,8 +63,7 @@ from replication.errors import (
 )
 from replication.protocol.crypto.keys import verify
 from replication.protocol.crypto.pki import expiry
-from replication.protocol.crypto.renewal_messages import RenewalError
-from replication.protocol.crypto.roles import CertificateExpiredError, CertificateForeignError
+from replication.protocol.errors import CertificateExpiredError, CertificateForeignError, RenewalError
 from replication.protocol.schema.epochs import MAX_VOTERS, Epoch
 
 T = TypeVar("T")

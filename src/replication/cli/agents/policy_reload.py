@@ -23,7 +23,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.ui.text.policies import (
     RESTART_WARNING,
     describe_new_limits,

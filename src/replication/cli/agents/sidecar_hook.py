@@ -120,7 +120,8 @@ def _absolute_address(address: str) -> str:
 
 
 def _checked_token_file(path: Path) -> Path:
-    from replication._util.files import MAX_PEM_BYTES, KeyFileError, read_file
+    from replication._util.errors import KeyFileError
+    from replication._util.files import MAX_PEM_BYTES, read_file
     from replication.enforcer.sidecar.tokens import TOKEN_PREFIX
 
     token = read_file(path, MAX_PEM_BYTES, KeyFileError).strip()

@@ -23,7 +23,8 @@ from replication._util.metrics import MetricDescription
 from replication.api.renewal import is_renewal_failing
 from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.common.signals import run_service
-from replication.enforcer.gate.cache import StatusListUnusableError, age_seconds
+from replication.enforcer.errors import StatusListUnusableError
+from replication.enforcer.gate.cache import age_seconds
 from replication.enforcer.gate.mirror import serve_mirror
 from replication.enforcer.gate.sources import WebSource, node_sources
 from replication.enforcer.gate.sync import StatusListSync

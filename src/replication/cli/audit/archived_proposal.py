@@ -28,9 +28,10 @@ from replication.cli.audit.archive_files import archives_in, local_archives, nam
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, RemoteError, VerificationError
+from replication.node.errors import ArchivedError
 from replication.node.rpc import responses
 from replication.node.storage.archives import Archive, archive_name, find_gaps
-from replication.node.storage.database import ArchivedError, Row, Store, merkle_path
+from replication.node.storage.database import Row, Store, merkle_path
 from replication.node.storage.proofs import certificate_of
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal

@@ -13,7 +13,8 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication._util.codec import MalformedError, decode, normalize_text_file
+from replication._util.codec import decode, normalize_text_file
+from replication._util.errors import MalformedError
 from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines
 from replication.cli.common.options import (
     DirectoryOption,

@@ -28,25 +28,18 @@ from replication._util.host.privileges import become
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.node_options import NodeOptions
-from replication.admin.hosts import host_services
-from replication.admin.hosts.host_services import (
-    CONFIG_DIR,
-    ISSUER,
-    SETTINGS_FILE,
-    SIDECAR,
-    VIEWERS,
-    Service,
+from replication.admin.errors import (
     ServiceError,
-)
-from replication.admin.issuer import administration
-from replication.admin.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
-from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.errors import (
     TokenExpiredError,
     TokenMalformedError,
     TokenMismatchError,
     TokenUnknownError,
 )
+from replication.admin.hosts import host_services
+from replication.admin.hosts.host_services import CONFIG_DIR, ISSUER, SETTINGS_FILE, SIDECAR, VIEWERS, Service
+from replication.admin.issuer import administration
+from replication.admin.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
+from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.joining import POLL_SECONDS, UNFINISHED_FILE, JoinOptions, check_role
 from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, Token
 from replication.cli.common.main import ExitCode, application, exit_code, format_error

@@ -576,9 +576,9 @@ def exit_code(error: Exception) -> ExitCode:
     if _is_usage_error(error):  # Windows gets this far, but cannot import the modules below.
         return ExitCode.USAGE
     from replication import errors as remote
-    from replication._util.listener import ListenError
+    from replication._util.errors import ListenError
     from replication.errors import VerificationError
-    from replication.node.storage.database import StoreDamagedError
+    from replication.node.errors import StoreDamagedError
 
     # The first matching class wins, so subclasses precede their base classes.
     table: dict[type[Exception], ExitCode] = {

@@ -9,7 +9,7 @@ from replication.admin.doctor.checks import Finding, Severity
 from replication.admin.local.node_policy import require_loadable
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
 

@@ -40,7 +40,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
-from replication.enforcer.gate.cache import StatusListUnusableError
+from replication.enforcer.errors import StatusListUnusableError
 from replication.enforcer.gate.gate import Gate
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.policy.settings import PolicySettings

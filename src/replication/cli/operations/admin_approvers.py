@@ -10,7 +10,8 @@ from typing import Annotated
 
 import typer
 
-from replication._util.codec import MalformedError, decode, encode, normalize_text_file
+from replication._util.codec import decode, encode, normalize_text_file
+from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote

@@ -13,14 +13,8 @@ import typer
 
 from replication._util.shell import shell_quote
 from replication._util.toml import toml_lines
-from replication.admin.hosts.recovery import (
-    RECOVERY_FILE,
-    PreparedRecovery,
-    RecoveryError,
-    Source,
-    claimed_genesis,
-    prepare_recovery,
-)
+from replication.admin.errors import RecoveryError
+from replication.admin.hosts.recovery import RECOVERY_FILE, PreparedRecovery, Source, claimed_genesis, prepare_recovery
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.options import EpochOption
 from replication.cli.common.output import CommandResult, table

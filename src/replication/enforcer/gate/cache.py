@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.host.descriptors import file_version, opened, try_lock
-from replication.errors import OperatorError
+from replication.enforcer.errors import StatusListLockedError, StatusListUnusableError
 from replication.protocol.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
 KEEP_SECONDS: Final = 3600
@@ -29,29 +29,6 @@ MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
 
 MAX_WAIT_SECONDS: Final = 900
 """The longest time that operators are told to wait for a false time to pass. A clock repair ends all grants."""
-
-
-class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
-    """This host has no usable status list, so its gates block all agents.
-
-    The status list is missing, too old or dated in the future, or it could not be written.
-
-    Check that `acp sidecar` (or `acp up`) is running and can write to its directory, and that the host's clock
-    is correct. The exception's `cause` attribute is "missing", "stale", "ahead" or "unwritable".
-    """
-
-    CAUSES: Final = ("missing", "stale", "ahead", "unwritable")
-
-    def __init__(self, cause: str, message: str) -> None:
-        super().__init__(message)
-        self.cause = cause
-
-
-class StatusListLockedError(OperatorError, reason="STATUS_LIST_LOCKED"):
-    """Another process is already writing the status list to the directory.
-
-    Run one `acp service publish` per directory. A second `acp sidecar` stands by instead of failing.
-    """
 
 
 def wall_ms() -> float:

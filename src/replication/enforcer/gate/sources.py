@@ -16,8 +16,9 @@ from urllib.parse import urlsplit
 
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication._util.limits import HEAD_WAIT_SECONDS
+from replication.enforcer.errors import SourceError
 from replication.enforcer.gate.cache import StatusListCache
-from replication.errors import CallerError, PeerError, VerificationError
+from replication.errors import CallerError, VerificationError
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.status_list import HEAD_FILE, max_bytes
 
@@ -35,14 +36,6 @@ ETAG_SECONDS: Final = 1.0
 Web servers derive an ETag from a file's size and its modification time in whole seconds. Two head files that are
 written in the same second can therefore have the same ETag.
 """
-
-
-class SourceError(PeerError, reason="STATUS_LIST_SOURCE_FAILED"):
-    """A web server or node did not return a requested status list file.
-
-    Check the source's address, and that `acp service publish` keeps the source up to date. The other sources are still
-    used.
-    """
 
 
 class StatusListSource:

@@ -20,13 +20,8 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import run_together
-from replication.enforcer.gate.cache import (
-    StatusListCache,
-    StatusListUnusableError,
-    age_seconds,
-    preference,
-    require_fresh,
-)
+from replication.enforcer.errors import StatusListUnusableError
+from replication.enforcer.gate.cache import StatusListCache, age_seconds, preference, require_fresh
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource
 from replication.errors import CallerError, ReplicationError
 from replication.protocol.schema.genesis import Genesis

@@ -8,7 +8,8 @@ from typing import Final
 
 from agent_consensus.calls import permit_error
 from agent_consensus.formats.transcripts import Transcript
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication.enforcer.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.errors import (
     AlreadyResumedError,

@@ -10,7 +10,8 @@ from copy import copy
 from functools import partial
 from typing import Final
 
-from agent_consensus.calls import CallStatusUnknownError, permit_error
+from agent_consensus.calls import permit_error
+from agent_consensus.errors import CallStatusUnknownError
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter

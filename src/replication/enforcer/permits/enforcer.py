@@ -31,21 +31,13 @@ from replication.enforcer.permits.agent_policy import request_policy
 from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.feed import PendingCallFeed
 from replication.enforcer.permits.pending import PendingCalls
-from replication.enforcer.permits.refusals import (
-    failing_closed,
-)
+from replication.enforcer.permits.refusals import failing_closed
 from replication.enforcer.permits.requester import PermitRequester
-from replication.enforcer.permits.store import (
-    STORE_FILE,
-    CallState,
-    CallStore,
-)
+from replication.enforcer.permits.store import STORE_FILE, CallState, CallStore
 from replication.enforcer.permits.tracker import CallTracker
 from replication.enforcer.permits.transport import PermitTransport
 from replication.protocol.crypto.pki import identity_from_certificate
-from replication.protocol.schema.permits import (
-    Permit,
-)
+from replication.protocol.schema.permits import Permit
 
 
 class PermitEnforcer:

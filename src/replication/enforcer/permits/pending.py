@@ -27,7 +27,8 @@ from weakref import WeakValueDictionary
 
 from msgspec import structs
 
-from agent_consensus.calls import NOT_APPROVED_IN_TIME, CallStatusUnknownError, ToolCall
+from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall
+from agent_consensus.errors import CallStatusUnknownError
 from replication._util.times import host_time_ms
 from replication.api.messages import Decision
 from replication.enforcer.gate.gate import Gate
@@ -63,11 +64,7 @@ from replication.errors import (
     ReviewExpiredError,
     VerificationError,
 )
-from replication.protocol.schema.permits import (
-    Permit,
-    approved_arguments,
-    summarize_reasons,
-)
+from replication.protocol.schema.permits import Permit, approved_arguments, summarize_reasons
 from replication.protocol.schema.records import TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.tally import commit_quorum_size

@@ -19,11 +19,7 @@ from replication._util.times import host_time_ms
 from replication.consensus.approval import APPROVER
 from replication.enforcer.gate.gate import Gate, GateResult
 from replication.enforcer.permits.collector import checks_of, shared_texts
-from replication.enforcer.permits.store import (
-    CallState,
-    StepEnding,
-    StoredCall,
-)
+from replication.enforcer.permits.store import CallState, StepEnding, StoredCall
 from replication.errors import (
     AlreadyResumedError,
     InvalidToolCallError,
@@ -34,10 +30,7 @@ from replication.errors import (
     ReplicationError,
     ReviewExpiredError,
 )
-from replication.protocol.schema.permits import (
-    Permit,
-    summarize_reasons,
-)
+from replication.protocol.schema.permits import Permit, summarize_reasons
 from replication.protocol.schema.records import ATTACK_MARK, MAX_QUOTED_REASON
 
 DECLINED_MS: Final = 10_000

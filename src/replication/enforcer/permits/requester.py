@@ -11,7 +11,8 @@ from msgspec import Raw, structs
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
-from replication._util.codec import MalformedError, digest_of
+from replication._util.codec import digest_of
+from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
 from replication.api.messages import Decision
 from replication.enforcer.gate.gate import Gate
@@ -19,17 +20,9 @@ from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.enforcer.permits.charging import Charging
 from replication.enforcer.permits.collector import VerdictCollector
 from replication.enforcer.permits.redemption import newest_hold_height
-from replication.enforcer.permits.refusals import (
-    call_error,
-    require_running,
-)
+from replication.enforcer.permits.refusals import call_error, require_running
 from replication.enforcer.permits.transport import PermitTransport
-from replication.errors import (
-    CanonicalJSONError,
-    InvalidToolCallError,
-    PermitUnavailableError,
-    ReplicationError,
-)
+from replication.errors import CanonicalJSONError, InvalidToolCallError, PermitUnavailableError, ReplicationError
 from replication.protocol.schema.call_details import conversation_id
 from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import (

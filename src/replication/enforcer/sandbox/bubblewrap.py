@@ -14,11 +14,12 @@ from typing import Final
 from agent_consensus.formats.escape import printable
 from replication._util.host.linux import O_PATH, memory_file
 from replication._util.shell import shell_quote
+from replication.enforcer.errors import SandboxUnavailableError
 from replication.enforcer.sandbox.planning.layout import TEMPORARY, Layout
 from replication.enforcer.sandbox.planning.openings import ever_writable, record_writable
 from replication.enforcer.sandbox.planning.paths import find_trusted_program, is_inside, shown
 from replication.enforcer.sandbox.seccomp import ARCHITECTURES, compile_filter
-from replication.errors import OperatorError, ReplicationError
+from replication.errors import ReplicationError
 
 PROBE_SECONDS: Final = 10.0
 
@@ -29,14 +30,6 @@ _SETTINGS: Final = Path("/proc/sys")
 _INSTALL: Final = (
     "sudo apt install bubblewrap (or: sudo dnf install bubblewrap, conda install -c conda-forge bubblewrap)"
 )
-
-
-class SandboxUnavailableError(OperatorError, reason="SANDBOX_UNAVAILABLE"):
-    """`acp run` cannot build a sandbox on this host, so the program did not start.
-
-    A sandbox needs Linux on x86-64 or ARM64, a user other than root, bubblewrap, and permission to create user
-    namespaces. The message gives the fix. Where a sandbox is impossible, as in most containers, use `--no-sandbox`.
-    """
 
 
 @dataclass(frozen=True)

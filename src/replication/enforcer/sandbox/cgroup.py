@@ -14,20 +14,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from replication.errors import OperatorError
+from replication.enforcer.errors import CgroupUnavailableError
 
 ABANDONED_SECONDS: Final = 60
 """The age at which an empty cgroup of another supervisor is removed. A killed supervisor leaves its cgroup behind."""
 
 _NAME: Final = re.compile(r"acp-agent-([0-9]+)-[0-9a-f]+")
-
-
-class CgroupUnavailableError(OperatorError):
-    """The supervisor cannot create a cgroup for the agent, and `--require-cgroup` was given.
-
-    The supervisor needs Linux 5.14 or later, a mounted cgroup2 file system, and write access to its own cgroup. Run it
-    as root, or in a systemd unit with `Delegate=yes`.
-    """
 
 
 class Cgroup:

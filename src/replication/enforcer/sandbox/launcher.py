@@ -15,10 +15,12 @@ from typing import Final
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import decode_name
-from replication._util.listener import ListenError, listen_at, listening
+from replication._util.errors import ListenError
+from replication._util.listener import listen_at, listening
+from replication.enforcer.errors import SandboxUnavailableError
 from replication.enforcer.sandbox import changes
 from replication.enforcer.sandbox.broker import MAX_PORTS, PROXY_PORT, SIDECAR_ADDRESS, SIDECAR_PATH, Broker, Cluster
-from replication.enforcer.sandbox.bubblewrap import SandboxUnavailableError, explain_failure, invocation
+from replication.enforcer.sandbox.bubblewrap import explain_failure, invocation
 from replication.enforcer.sandbox.clone import Clone
 from replication.enforcer.sandbox.planning.environment import HOME
 from replication.enforcer.sandbox.planning.git import git_directories

@@ -25,9 +25,10 @@ from dataclasses import dataclass
 from typing import NoReturn
 
 from replication._util.host.linux import memory_file
+from replication.enforcer.errors import SandboxUnavailableError
 from replication.enforcer.sandbox import init
 from replication.enforcer.sandbox.broker import MAX_SOCKETS, PROXY_PORT, Broker
-from replication.enforcer.sandbox.bubblewrap import Invocation, SandboxUnavailableError
+from replication.enforcer.sandbox.bubblewrap import Invocation
 from replication.enforcer.sandbox.cgroup import Cgroup
 from replication.enforcer.sandbox.job import Job
 from replication.enforcer.sandbox.planning import self_test

@@ -24,10 +24,10 @@ from typing import Final
 
 from agent_consensus.results import AgentStatus
 from replication.consensus.holds import BLOCKING_ACTIONS
+from replication.enforcer.errors import CgroupUnavailableError, SandboxUnavailableError
 from replication.enforcer.gate.gate import Gate, GateResult
 from replication.enforcer.sandbox.broker import Broker
-from replication.enforcer.sandbox.bubblewrap import SandboxUnavailableError
-from replication.enforcer.sandbox.cgroup import Cgroup, CgroupUnavailableError
+from replication.enforcer.sandbox.cgroup import Cgroup
 from replication.enforcer.sandbox.process_tree import ProcessTree, User
 from replication.enforcer.sandbox.session import Sandbox, SandboxTree
 

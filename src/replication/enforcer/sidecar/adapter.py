@@ -31,8 +31,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from msgspec import structs
 
-from agent_consensus.calls import ToolCall, UnknownTranscriptError
+from agent_consensus.calls import ToolCall
 from agent_consensus.collection.providers import from_request
+from agent_consensus.errors import UnknownTranscriptError
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.messages import MessageError
 from agent_consensus.formats.names import account_of
@@ -48,9 +49,10 @@ from agent_consensus.protocol import (
     outcome_of,
 )
 from agent_consensus.values import parse_json
+from replication.enforcer.errors import NotAuthenticatedError
 from replication.enforcer.permits.store import Scope
 from replication.enforcer.sidecar.accounts import Account
-from replication.enforcer.sidecar.callers import Caller, Headers, NotAuthenticatedError, header_values
+from replication.enforcer.sidecar.callers import Caller, Headers, header_values
 from replication.errors import (
     InvalidToolCallError,
     PermitDeniedError,

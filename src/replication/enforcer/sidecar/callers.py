@@ -14,16 +14,9 @@ from typing import Final
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, MAX_PARTS, covers, is_agent
 from agent_consensus.protocol import AGENT_HEADER
 from replication._util.addresses import UNIX
+from replication.enforcer.errors import NotAuthenticatedError
 from replication.enforcer.sidecar.tokens import TOKEN, Grant, TokenStore
-from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
-
-
-class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSED"):
-    """A request to the sidecar has no token, or its token is unknown or revoked.
-
-    Create a token with `acp sidecar token AGENT`, and send it as `Authorization: Bearer TOKEN`. Alternatively, start
-    the sidecar with `--agent NAME`, so that the listener fixes the agent's name.
-    """
+from replication.errors import CallerError, InvalidToolCallError
 
 
 class _WrongAgentError(CallerError, InvalidToolCallError):

@@ -9,7 +9,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replication.enforcer.gate.cache import StatusListCache, StatusListLockedError
+from replication.enforcer.errors import StatusListLockedError
+from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource, node_sources
 from replication.enforcer.gate.sync import StatusListSync
 from replication.protocol.schema.genesis import Genesis

@@ -34,7 +34,7 @@ from agent_consensus.protocol import (
 )
 from agent_consensus.results import AgentStatus
 from agent_consensus.values import encode_arguments
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication._util.version import VERSION
 from replication.enforcer.sidecar.adapter import (
     Request,

@@ -11,6 +11,7 @@ These modules read no clock, draw no random numbers and open no files or sockets
 * `inbox`: the fair queue of incoming peer messages.
 """
 
-from replication.node.core.state_machine import Core, Fetch, NotSigningError, Ready, UnhandledMessageError
+from replication.node.core.state_machine import Core, Fetch, Ready
+from replication.node.errors import NotSigningError, UnhandledMessageError
 
 __all__ = ["Core", "Fetch", "NotSigningError", "Ready", "UnhandledMessageError"]

@@ -28,7 +28,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from replication._util.codec import CanonicalStruct, MalformedError, decode, encode
+from replication._util.codec import CanonicalStruct, decode, encode
+from replication._util.errors import MalformedError
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import GOVERNANCE

@@ -27,7 +27,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent_consensus.formats.names import account_of, covers, lineage
-from replication._util.codec import MalformedError, digest_of, encode
+from replication._util.codec import digest_of, encode
+from replication._util.errors import MalformedError
 from replication._util.plural import pluralize
 from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import APPROVER, PERMIT

@@ -34,25 +34,26 @@ from replication._util.codec import encode
 from replication._util.limits import DAY_MS, PROTOCOL_VERSION
 from replication.api.messages import ApproverPolicy
 from replication.consensus.model import VoteValue
-from replication.errors import OperatorError, PeerError, ReplicationError
+from replication.errors import PeerError, ReplicationError
 from replication.node.core.grants import GrantIndex
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import QuarantinePolicy
+from replication.node.errors import NotSigningError, UnhandledMessageError, UpgradeNeededError
 from replication.node.storage.database import Write
 from replication.node.storage.evidence import Disclosures
 from replication.node.storage.retention import Retention
 from replication.node.storage.status_list_files import status_list_time_ms
 from replication.protocol.crypto.keys import Signer
+from replication.protocol.errors import CommandError, MempoolFullError
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.results import Outcome, Reason, refused
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
-from replication.protocol.ordering.application import Command, CommandError
+from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.batching import BatchTimer
 from replication.protocol.ordering.block_sync import BlockSync
 from replication.protocol.ordering.limits import MAX_PENDING_RECEIPTS, OFFER_BYTES
-from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.ordering.messages import Heartbeat, Message, Proposed, is_worth_parsing, read_message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.ordering.replica import Committed, Replica, Restored, Send
@@ -992,25 +993,3 @@ class Core:
         """Return the next request to a peer for missing evidence of committed proposals, or None (§16)."""
         wanted = self._retention.take_request(self._peers, now_ms, self._cutoff_ms(now_ms))
         return None if wanted is None else Fetch(*wanted, now_ms, is_for_evidence=True)
-
-
-class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
-    """The cluster has switched to a protocol version that this release does not support, so the node stopped.
-
-    Install a newer release and restart the node. The node's data is intact.
-    """
-
-
-class UnhandledMessageError(PeerError, reason="INTERNAL_RULE_ERROR"):
-    """A message from a peer raised an unexpected exception instead of failing validation.
-
-    The node drops the message and continues. The missing validation is a bug, so please report it with the log line.
-    """
-
-
-class NotSigningError(ReplicationError, reason="NOT_SIGNING"):
-    """The node cannot sign at the moment.
-
-    The node is not a voter, or is recovering from the loss of its data. Send the request to another node, and run
-    `acp doctor` to find the cause.
-    """

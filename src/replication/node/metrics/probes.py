@@ -16,7 +16,8 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, Self
 
-from replication._util.listener import HttpResponse, Listener, ListenError, SingleRequestProtocol, listen_at
+from replication._util.errors import ListenError
+from replication._util.listener import HttpResponse, Listener, SingleRequestProtocol, listen_at
 from replication._util.logs import LimitedLog
 from replication.node.metrics.exporter import MAX_CONNECTIONS, health_response
 

@@ -22,19 +22,19 @@ from replication._util.limits import NODE_SUBMISSION_SECONDS
 from replication._util.tasks import ignore_error, keep, share
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision
+from replication.node.errors import NoQuorumError, RequestRejectedError
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLS
-from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
+from replication.node.runtime.status import RpcReason, field_error
 from replication.node.storage.database import Store
 from replication.node.storage.proofs import decision_certificate, root_proof
+from replication.protocol.errors import CommandError, MempoolFullError
 from replication.protocol.ledger.admission import draft_error
 from replication.protocol.ledger.calls import charge_request_for, find_call, proposal_for
 from replication.protocol.ledger.results import ENDINGS, Outcome, Reason
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State
 from replication.protocol.ledger.validate import check_proposal
-from replication.protocol.ordering.application import CommandError
-from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.schema.permits import Permit, read_request, withdrawal_hash
 from replication.protocol.schema.records import Close, Disclosure, Proposal, Tally, TallyCause
 

@@ -15,13 +15,8 @@ from agent_consensus.formats.names import covers
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.times import host_time_ms
 from replication.node.core import Core
-from replication.node.permits.core.permit_evaluator import (
-    Judgment,
-    Problem,
-)
-from replication.node.permits.permit_quotas import (
-    ProblemCounter,
-)
+from replication.node.permits.core.permit_evaluator import Judgment, Problem
+from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.request_stream import QueuedRequest, RequestStream, size_of
 from replication.node.runtime.policy_budget import PolicyBudget
 from replication.node.runtime.policy_queue import PolicyQueue
@@ -29,9 +24,7 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import PermitSettings
 from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Evaluation
-from replication.protocol.schema.permits import (
-    PermitRequest,
-)
+from replication.protocol.schema.permits import PermitRequest
 from replication.protocol.schema.records import VerdictCode
 
 TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6

@@ -12,20 +12,17 @@ from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.node.core.dry_run import MAX_PARTIES, audit_log_usage, refusals
+from replication.node.errors import RequestRejectedError
 from replication.node.permits import permit_quotas
-from replication.node.permits.permit_quotas import (
-    EnforcerQuota,
-)
+from replication.node.permits.permit_quotas import EnforcerQuota
 from replication.node.permits.permit_service import MAX_PAUSE_SECONDS, PermitService
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER
-from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
+from replication.node.runtime.status import RpcReason, field_error
 from replication.protocol.ledger.calls import account_slots
 from replication.protocol.ledger.totals import Totals
-from replication.protocol.schema.permits import (
-    probe_request,
-)
+from replication.protocol.schema.permits import probe_request
 from replication.v1.permit_pb2 import RequestPermitsRequest
 
 

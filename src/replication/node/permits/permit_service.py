@@ -14,10 +14,7 @@ from typing import Any, Final
 from replication._util.ratelimit import RateLimiter
 from replication._util.times import host_time_ms
 from replication.node.permits import permit_quotas
-from replication.node.permits.permit_quotas import (
-    RequestPool,
-    Stopwatch,
-)
+from replication.node.permits.permit_quotas import RequestPool, Stopwatch
 from replication.node.permits.pipeline import PermitPipeline
 from replication.node.permits.request_stream import QueuedRequest, RequestStream
 from replication.node.permits.transcript_intake import TranscriptIntake
@@ -29,11 +26,7 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.memory import MemorySizes
 from replication.node.storage.volume import Volume
 from replication.protocol.crypto.roles import Identity
-from replication.protocol.schema.permits import (
-    MAX_BATCH_BYTES,
-    PROBE_NAME,
-    PROBES,
-)
+from replication.protocol.schema.permits import MAX_BATCH_BYTES, PROBE_NAME, PROBES
 from replication.protocol.schema.transcript_cache import TranscriptPool
 from replication.v1.permit_pb2 import RequestPermitsResponse
 

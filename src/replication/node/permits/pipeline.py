@@ -20,10 +20,11 @@ from msgspec import structs
 
 from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.formats.transcripts import Transcript
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import encode
+from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
-from replication.node.core import NotSigningError
+from replication.node.errors import NotSigningError, RequestRejectedError
 from replication.node.permits.backlog import RequestBacklog
 from replication.node.permits.core.limits import Limits
 from replication.node.permits.core.permit_evaluator import (
@@ -35,17 +36,13 @@ from replication.node.permits.core.permit_evaluator import (
     probe_judgment,
 )
 from replication.node.permits.core.restrictions import RestrictionLookup
-from replication.node.permits.permit_quotas import (
-    InlineQuota,
-    ProblemCounter,
-    Stopwatch,
-)
+from replication.node.permits.permit_quotas import InlineQuota, ProblemCounter, Stopwatch
 from replication.node.permits.request_stream import RequestStream, size_of
 from replication.node.permits.verdicts.recorder import MAX_RECORDING_BYTES, Recorder, RecordingFiles
 from replication.node.permits.verdicts.verdict_counts import VerdictCounts
 from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.runtime.driver import Driver
-from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
+from replication.node.runtime.status import RpcReason, field_error
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.memory import MemorySizes

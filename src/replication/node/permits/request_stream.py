@@ -6,20 +6,12 @@ import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from replication.node.permits.core.permit_evaluator import (
-    Judgment,
-)
-from replication.node.permits.permit_quotas import (
-    REQUEST_OVERHEAD_BYTES,
-    EnforcerQuota,
-    Stopwatch,
-)
+from replication.node.permits.core.permit_evaluator import Judgment
+from replication.node.permits.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, Stopwatch
 from replication.node.permits.transcript_intake import TranscriptIntake
 from replication.policy.evaluation import Evaluation
 from replication.protocol.schema.call_details import MAX_LOGGED_BYTES
-from replication.protocol.schema.permits import (
-    PermitRequest,
-)
+from replication.protocol.schema.permits import PermitRequest
 
 
 @dataclass(eq=False, slots=True)

@@ -18,10 +18,11 @@ from replication.api import messages
 from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.node.core.quarantine import REQUEST_PREFIX
+from replication.node.errors import NoQuorumError
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import READ_BATCH_SIZE
 from replication.node.runtime.status import field_error
 from replication.node.storage.database import Store

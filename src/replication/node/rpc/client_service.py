@@ -20,7 +20,8 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
-from replication._util.codec import MalformedError, decode, digest_of, encode
+from replication._util.codec import decode, digest_of, encode
+from replication._util.errors import MalformedError
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH, parse_proposal_id
 from replication._util.tasks import share
 from replication._util.times import host_time_ms
@@ -32,6 +33,7 @@ from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.errors import VerificationError
 from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
 from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
+from replication.node.errors import ArchivedError, RequestRejectedError, StoreDamagedError
 from replication.node.permits.grant_responses import grants_after, grants_in_force, proposed_grants
 from replication.node.rpc import responses
 from replication.node.rpc.agent_service import require_current, require_family
@@ -42,8 +44,8 @@ from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
-from replication.node.runtime.status import RequestRejectedError, RpcReason, field_error
-from replication.node.storage.database import ArchivedError, Row, Store, StoreDamagedError
+from replication.node.runtime.status import RpcReason, field_error
+from replication.node.storage.database import Row, Store
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.admission import split_evidence

@@ -33,7 +33,7 @@ from replication._util.tasks import wait_at_most
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.runtime.caller import Caller
 from replication.node.setup.memory import MemorySizes
-from replication.protocol.crypto.roles import CertificateError
+from replication.protocol.errors import CertificateError
 
 COUNT_SECONDS: Final = 0.1
 """The interval between counts of open files.

@@ -44,25 +44,20 @@ from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
+from replication.node.errors import RequestRejectedError
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.counters import RpcMetrics
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
-from replication.node.runtime.status import (
-    RequestRejectedError,
-    RpcReason,
-    abort,
-    failure_of,
-    field_error,
-    reason_for_field,
-)
+from replication.node.runtime.status import RpcReason, abort, failure_of, field_error, reason_for_field
 from replication.node.setup.directory import TlsFiles
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.pki import check_certificate, load_chain, verified_path
 from replication.protocol.crypto.revocation import certificate_entries, revocation_entries
-from replication.protocol.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateError, CertificateExpiredError, CertificateForeignError
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 

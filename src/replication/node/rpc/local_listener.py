@@ -8,7 +8,7 @@ from pathlib import Path
 
 import grpc
 
-from replication._util.listener import ListenError
+from replication._util.errors import ListenError
 from replication.api.local_socket import socket_target
 
 

@@ -25,17 +25,19 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from agent_consensus.formats.canonical import MAX_INTEGER
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
+from replication.node.errors import RequestRejectedError
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import EXCHANGE_PATH, HEIGHT_BYTES, HEIGHT_KEY
-from replication.node.runtime.status import RequestRejectedError, RpcReason
+from replication.node.runtime.status import RpcReason
 from replication.node.setup.voter_keys import VoterKeys
 from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_page

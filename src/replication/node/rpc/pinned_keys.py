@@ -11,8 +11,9 @@ from collections.abc import Mapping
 
 from replication._util.files import require_protected
 from replication.errors import OperatorError
+from replication.node.errors import RequestRejectedError
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.status import RequestRejectedError, RpcReason
+from replication.node.runtime.status import RpcReason
 from replication.node.setup.config import read_pinned_keys
 from replication.node.setup.directory import NodeDirectory
 

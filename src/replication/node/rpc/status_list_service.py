@@ -22,7 +22,8 @@ from replication._util.limits import MAX_HEAD_WAIT_SECONDS
 from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import wait_at_most
-from replication.node.runtime.driver import Driver, NodeStoppingError
+from replication.node.errors import NodeStoppingError
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER, Account
 from replication.node.storage.status_list_files import StatusListFiles
 from replication.protocol.verify.status_list import HEAD_FILE

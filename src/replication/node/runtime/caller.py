@@ -12,7 +12,8 @@ from replication._util.files import MAX_PEM_BYTES
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.listener import MAX_FLEET_CONNECTIONS
 from replication.protocol.crypto.pki import fingerprint, identity_from_certificate, key_digest, presented_chain
-from replication.protocol.crypto.roles import CertificateMalformedError, Identity, Role
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import CertificateMalformedError
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -23,7 +23,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.api.channels import CALL_ID_KEY, new_call_id
 from replication.node.runtime.caller import Context, caller_of
 from replication.node.runtime.quotas import LOG_LINE_BURST, LOG_LINES_PER_SECOND
-from replication.protocol.crypto.roles import CertificateError
+from replication.protocol.errors import CertificateError
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.schema.records import TallyCause
 

@@ -32,8 +32,9 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError, ReplicationError
-from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
+from replication.node.core import Core, Fetch, Ready
 from replication.node.core.verdict_memory import is_repeatable
+from replication.node.errors import NodeStoppingError, NoQuorumError, UnhandledMessageError
 from replication.node.runtime.counters import Totals
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue
@@ -80,21 +81,6 @@ _VOTES: Final = {
 """The answers that become votes. Only a verdict or approvers can approve a pending call."""
 
 _log = logging.getLogger(__name__)
-
-
-class NoQuorumError(ReplicationError, reason="NO_QUORUM_OF_NODES"):
-    """The node cannot reach enough other nodes to commit a request, or its data may be out of date.
-
-    Run `acp doctor`, and restore the unreachable nodes or the network. The request may still be committed later. To get
-    its result, retry with the same request ID.
-    """
-
-
-class NodeStoppingError(ReplicationError, reason="SHUTTING_DOWN"):
-    """The node shut down before the result of the request was known.
-
-    The request may still be committed. Retry on another node with the same request ID.
-    """
 
 
 class Driver:

@@ -21,8 +21,8 @@ from replication._util.times import host_time_ms
 from replication.api.messages import ArchiveHealth
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import OperatorError, PeerError, StorageError, VerificationError
-from replication.node.core.state_machine import NotSigningError
-from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.errors import NoQuorumError, NotSigningError
+from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.storage import checkpoints
 from replication.node.storage.archive_directory import ArchiveDirectory
@@ -30,8 +30,8 @@ from replication.node.storage.database import Store
 from replication.node.storage.proofs import epoch_proofs, export_lines
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
+from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import split_evidence
-from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.schema.epochs import Checkpoint
 from replication.protocol.schema.records import Proposal
 from replication.protocol.verify.epochs import EpochChain

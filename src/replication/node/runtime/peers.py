@@ -35,6 +35,7 @@ from replication.api.key_proofs import (
     response_input,
 )
 from replication.errors import PeerError
+from replication.node.errors import PeerUnreachableError
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import verify
 from replication.protocol.ordering.limits import PEER_WRITE_BYTES, PROOF_BYTES
@@ -64,14 +65,6 @@ EXCHANGE_PATH: Final = "/replication.v1.PeerService/Exchange"
 FETCH_BLOCKS_PATH: Final = "/replication.v1.PeerService/FetchBlocks"
 
 _log = logging.getLogger(__name__)
-
-
-class PeerUnreachableError(PeerError):
-    """A peer did not respond to a request for blocks.
-
-    The node retries with other peers automatically. If the error persists, check that the peer is running and
-    reachable.
-    """
 
 
 CONNECTED_QUEUE_BYTES: Final = 8 * 1024 * 1024

@@ -20,7 +20,8 @@ from heapq import nlargest
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from replication.node.runtime.policy_budget import PolicyBudget
-from replication.policy.engine import PolicyError, PolicyErrorLog, WorkerInput
+from replication.policy.engine import PolicyErrorLog, WorkerInput
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess

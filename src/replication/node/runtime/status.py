@@ -31,10 +31,15 @@ from replication.errors import (
     ReplicationError,
     StorageError,
 )
-from replication.node.core import NotSigningError
-from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
-from replication.node.storage.database import ArchivedError, StoreDamagedError
-from replication.protocol.crypto.roles import CertificateError
+from replication.node.errors import (
+    ArchivedError,
+    NodeStoppingError,
+    NoQuorumError,
+    NotSigningError,
+    RequestRejectedError,
+    StoreDamagedError,
+)
+from replication.protocol.errors import CertificateError
 from replication.protocol.ledger.results import Reason
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
@@ -273,35 +278,6 @@ class Failure:
     message: str
     fields: tuple[tuple[str, str], ...] = ()
     metadata: Mapping[str, str] = field(default_factory=dict)
-
-
-class RequestRejectedError(CallerError, reason="INVALID_ARGUMENT"):
-    """The node rejected a request because one of its fields has an invalid value.
-
-    Correct the field that the message names. The node also raises this class with the more specific codes of
-    `RpcReason` and `protocol.ledger.results.Reason`.
-    """
-
-    def __init__(
-        self,
-        reason: str,
-        message: str,
-        *,
-        fields: tuple[tuple[str, str], ...] = (),
-        metadata: Mapping[str, str] | None = None,
-    ) -> None:
-        """Create the error.
-
-        Args:
-            reason: The error code, which selects the gRPC status through `STATUS_BY_REASON`.
-            message: The human-readable message.
-            fields: The name and the problem of each invalid request field.
-            metadata: Additional machine-readable details.
-        """
-        super().__init__(message)
-        vars(self)["reason"] = str(reason)  # Set on the instance, so that the class keeps its default.
-        self.fields = fields
-        self.metadata = dict(metadata or {})
 
 
 def field_error(name: str, problem: str, reason: RpcReason = RpcReason.INVALID_ARGUMENT) -> RequestRejectedError:

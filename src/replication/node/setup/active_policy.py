@@ -24,7 +24,8 @@ from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import approver_policy_of
 from replication.policy.connections import evaluate_connection
-from replication.policy.engine import EncodedCall, PolicyError, PolicyErrorLog
+from replication.policy.engine import EncodedCall, PolicyErrorLog
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.limits import compile_limits
 from replication.policy.modules import MAX_SOURCE_BYTES

@@ -25,10 +25,11 @@ from typing import Any, Final
 
 from replication._util.addresses import split_address
 from replication._util.codec import from_builtins
+from replication._util.errors import ConfigError
 from replication._util.files import read_file, write_file
 from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
-from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
+from replication._util.toml import read_toml, reject_setting, require_one_of, toml_lines
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import policy_paths

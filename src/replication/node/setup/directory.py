@@ -51,30 +51,16 @@ from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.api.renewal import is_joined
 from replication.errors import OperatorError, prefix_errors
+from replication.node.errors import NodeDirectoryError, NodeDirectoryInUseError
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.policy.source_record import COPY_DIRECTORY
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
-from replication.protocol.crypto.roles import CertificateMalformedError, Role
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import CertificateMalformedError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.genesis_file import load_genesis
-
-
-class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
-    """The node directory is missing, incomplete or unreadable, or its voter ID or key does not match the genesis file.
-
-    Check the path, and restore or correct the file that the message names. `acp init` and `acp join` create
-    node directories.
-    """
-
-
-class NodeDirectoryInUseError(NodeDirectoryError, reason="NODE_DIR_IN_USE"):
-    """Another process is already running a node in this node directory.
-
-    Stop the other process, or use a different node directory. Two processes with the same key could sign conflicting
-    statements.
-    """
 
 
 class NodeDirectory:

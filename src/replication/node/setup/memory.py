@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from replication._util.errors import ConfigError
 from replication._util.listener import MAX_CONNECTIONS, MAX_FLEET_CONNECTIONS
-from replication._util.toml import ConfigError
 from replication.node.setup.config import NodeConfig
 from replication.node.storage.volume import MIB
 

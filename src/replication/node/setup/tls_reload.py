@@ -48,7 +48,8 @@ from replication.protocol.crypto.pki import (
     lifetime,
     load_chain,
 )
-from replication.protocol.crypto.roles import CertificateError, Identity, Role
+from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import CertificateError
 from replication.protocol.schema.secrets import mask_text
 
 WARN_EVERY_SECONDS: Final = 86_400

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.key_proofs import Hello, hello_input, response_input
 from replication.protocol.crypto.keys import Signer, verify

@@ -37,11 +37,13 @@ from msgspec import Raw, defstruct, structs
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import END_OF_NAMES, tree_key
-from replication._util.codec import CanonicalStruct, MalformedError, TaggedStruct, decode, digest_of, encode, type_tag
+from replication._util.codec import CanonicalStruct, TaggedStruct, decode, digest_of, encode, type_tag
+from replication._util.errors import MalformedError
 from replication._util.files import sync_directory
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.approval import GOVERNANCE
-from replication.errors import CallerError, InvariantError, OperatorError, StorageError, VerificationError
+from replication.errors import InvariantError, StorageError, VerificationError
+from replication.node.errors import ArchivedError, StoreDamagedError, StoreError, StoreMissingError
 from replication.node.storage.evidence import TABLES, Disclosures
 from replication.node.storage.volume import is_damage
 from replication.protocol.crypto.merkle import Tree, leaf_hash, merkle_root
@@ -151,40 +153,6 @@ _READ_ERRORS: Final = (
     KeyError,
     IndexError,
 )
-
-
-class StoreError(StorageError):
-    """The node's database cannot be created, read or written.
-
-    The disk has failed, the permissions are wrong, or the file system does not support a write-ahead log.
-    Check the disk, its free space and the owner of the node directory, then restart the node. Do not move or delete
-    its data.
-    """
-
-
-class StoreDamagedError(StorageError, reason="DATABASE_CORRUPT"):
-    """The node's database is corrupt.
-
-    Restore it with `acp node restore`, one node at a time, and keep the damaged files. The node signs again only after
-    a commit quorum of the other voters has readmitted it.
-    """
-
-
-class StoreMissingError(OperatorError, reason="DATABASE_MISSING"):
-    """The node's database file is missing, so the node cannot determine which statements its voter has signed.
-
-    Check that the right disk is mounted. If the database file is permanently lost, start the node without it. The node
-    then creates an empty database and fetches the audit log from its peers. It signs nothing until the other voters
-    have readmitted it.
-    """
-
-
-class ArchivedError(CallerError, reason="ARCHIVED"):
-    """The proposal, block or audit entry is older than the node's checkpoint, and the node has deleted it.
-
-    Run `acp show`, `acp proposal certificate` or `acp audit report` on a node's host, where they read the archives.
-    Elsewhere, specify a copy of the archives with `--archives DIR`, or with `--from DIR` for the report.
-    """
 
 
 class Section(IntEnum):

@@ -11,19 +11,13 @@ from typing import Final
 
 from msgspec import Raw
 
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.files import sync_directory
 from replication._util.limits import parse_proposal_id
 from replication.errors import VerificationError
-from replication.node.storage.database import (
-    INSERT_PROPOSAL,
-    Base,
-    Section,
-    Store,
-    StoreDamagedError,
-    Write,
-    finished_row,
-)
+from replication.node.errors import StoreDamagedError
+from replication.node.storage.database import INSERT_PROPOSAL, Base, Section, Store, Write, finished_row
 from replication.node.storage.volume import delete_database
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.safety_rules import SafetyState

@@ -21,7 +21,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from replication.errors import StorageError
+from replication.node.errors import DiskFullError
 
 MIB: Final = 2**20
 
@@ -38,14 +38,6 @@ _DISK_ERROR_CODES: Final = {
     sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_NOLFS, sqlite3.SQLITE_INTERRUPT,
 }  # fmt: skip
 """The errors that say nothing about the content of a database."""
-
-
-class DiskFullError(StorageError, reason="DISK_FULL"):
-    """The node's volume has no free space. The node's data is intact.
-
-    Delete other files or enlarge the volume, and start the node again. It resumes without a rejoin. Do not move or
-    delete `ledger.db` or `ledger.db-wal`.
-    """
 
 
 def headroom_bytes(audit_log_mib: int) -> int:

@@ -24,7 +24,7 @@ from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.checks.labels import Labels
 from replication.policy.checks.origin.check import ORIGIN
 from replication.policy.checks.origin.documents import parse_literal
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.protocol.schema.secrets import mask_text
 
 JUDGE: Final = "judge"

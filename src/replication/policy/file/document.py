@@ -15,7 +15,7 @@ from msgspec import inspect
 
 from agent_consensus.errors import did_you_mean
 from replication._util.toml import TomlError, parse_toml
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from msgspec import json
 from agent_consensus.errors import did_you_mean
 from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.files import read_file
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.document import Document, Keys
 from replication.policy.file.format import BUILT_IN_CHECKS, OTHER_WILDCARDS, PolicyFile, is_name
 from replication.protocol.schema.connections import CONNECT

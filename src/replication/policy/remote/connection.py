@@ -21,7 +21,7 @@ from cryptography import x509
 from replication._util.codec import unique_keys
 from replication._util.files import read_file
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.remote.settings import PIN_PREFIX, HttpSettings
 from replication.protocol.crypto.pki import public_key_digest
 

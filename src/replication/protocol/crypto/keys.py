@@ -46,19 +46,13 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from replication._util.files import KeyFileError, read_private, write_private
-from replication.errors import OperatorError
+from replication._util.errors import KeyFileError
+from replication._util.files import read_private, write_private
+from replication.protocol.errors import KeyRefusedError
 
 PUBLIC_KEY_SIZE: Final = 32
 SEED_SIZE: Final = 32
 SIGNATURE_SIZE: Final = 64
-
-
-class KeyRefusedError(OperatorError, ValueError, reason="KEY_REFUSED"):
-    """An Ed25519 public key is malformed or weak, so it cannot be registered.
-
-    Check that the key was copied completely. If it was, generate a new key pair.
-    """
 
 
 class VerificationCounter:

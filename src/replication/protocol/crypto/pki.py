@@ -32,16 +32,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from replication.protocol.crypto.roles import (
+from replication.protocol.crypto.roles import Identity, Role, identity_from_uris, server_name
+from replication.protocol.errors import (
     CertificateExpiredError,
     CertificateForeignError,
     CertificateMalformedError,
     CertificateNotYetValidError,
     CertificateWrongRoleError,
-    Identity,
-    Role,
-    identity_from_uris,
-    server_name,
 )
 
 CA_DAYS: Final = 3650

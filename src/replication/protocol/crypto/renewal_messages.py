@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from replication._util.codec import CanonicalStruct, Digest, Name, Number, TaggedStruct, signing_input
-from replication.errors import OperatorError
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import Signer, verify
-from replication.protocol.crypto.roles import SIGNING_ROLES, CertificateError, Identity, Role
+from replication.protocol.crypto.roles import SIGNING_ROLES, Identity, Role
+from replication.protocol.errors import CertificateError, RenewalError
 
 ISSUER_FILE: Final = "issuer.json"
 """The name of the file that marks a directory as joined through an issuer. It contains an `IssuerFile`."""
@@ -32,14 +32,6 @@ RENEW_PATH: Final = "/v1/renew"
 
 MAX_RENEWAL_BYTES: Final = 64 * 1024
 """The maximum size of a renewal request or response."""
-
-
-class RenewalError(OperatorError, reason="RENEWAL_FAILED"):
-    """A TLS certificate could not be renewed through the issuer.
-
-    The issuer is unreachable or rejected the request, or the directory is not writable. The message gives the cause.
-    A running process keeps its current certificate and retries. To retry now, run `acp admin certs renew DIR`.
-    """
 
 
 class IssuerFile(TaggedStruct, frozen=True, tag="issuer"):

@@ -16,7 +16,9 @@ from urllib.parse import quote, unquote
 
 from agent_consensus.formats.names import AGENT_FORM, is_family
 from replication._util.names import is_voter_id
-from replication.errors import OperatorError
+from replication.protocol.errors import (
+    CertificateMalformedError,
+)
 
 _SCHEME: Final = "acp:"
 _AGENT_SCHEME: Final = "acp-agent:"
@@ -25,50 +27,6 @@ _CLUSTER: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _LABEL_LENGTH: Final = 63
 """The maximum length of a label in a DNS name (RFC 1035, section 2.3.4)."""
-
-
-class CertificateError(OperatorError, reason="CERTIFICATE_REFUSED"):
-    """A TLS certificate or a CA certificate cannot be used.
-
-    The message gives the cause. Run `acp doctor` to check the certificates of a node directory.
-    """
-
-
-class CertificateMalformedError(CertificateError, reason="CERTIFICATE_MALFORMED"):
-    """A TLS certificate, its key or a signing request is unreadable or does not have the required format.
-
-    Check that the path names the right PEM file, and that the key belongs to the certificate. Certificates must use
-    ECDSA P-256 and have the extensions that `acp` writes, so reissue any certificate that another tool created.
-    """
-
-
-class CertificateExpiredError(CertificateError, reason="CERTIFICATE_EXPIRED"):
-    """A TLS certificate or the CA certificate has expired.
-
-    Renew a TLS certificate with `acp admin certs renew`. In a directory that joined through an issuer, renewal is
-    automatic, and that command shows why it fails. Replace the CA with `acp admin certs rotate`.
-    """
-
-
-class CertificateNotYetValidError(CertificateError, reason="CERTIFICATE_NOT_YET_VALID"):
-    """The validity period of a TLS certificate or the CA certificate has not started.
-
-    Check the clocks of this host and of the host that issued the certificate.
-    """
-
-
-class CertificateForeignError(CertificateError, reason="CERTIFICATE_FOREIGN"):
-    """A TLS certificate was issued by an untrusted or revoked CA, or for another cluster.
-
-    Use a certificate of this cluster. After a CA rotation, install the current ca.crt.
-    """
-
-
-class CertificateWrongRoleError(CertificateError, reason="CERTIFICATE_WRONG_ROLE"):
-    """A TLS certificate is valid, but was issued for another role or name than the operation requires.
-
-    Use or issue a certificate for the role and name in the message.
-    """
 
 
 class Role(StrEnum):

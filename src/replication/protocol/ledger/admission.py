@@ -14,12 +14,14 @@ from msgspec import Raw
 
 from agent_consensus.formats.canonical import parse_canonical
 from agent_consensus.formats.names import AGENT_FORM, TARGET_FORM, is_agent, is_family, is_target
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication._util.limits import MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, VoteValue, is_action
 from replication.errors import CanonicalJSONError
+from replication.protocol.errors import CommandError, EpochEndedError
 from replication.protocol.ledger.calls import (
     MAX_CALLS_PER_BATCH,
     call_error,
@@ -31,7 +33,7 @@ from replication.protocol.ledger.calls import (
 from replication.protocol.ledger.devices import statement_error
 from replication.protocol.ledger.governance import MAX_OPEN_CHANGES
 from replication.protocol.ledger.grants import grant_error
-from replication.protocol.ordering.application import Body, Command, CommandError
+from replication.protocol.ordering.application import Body, Command
 from replication.protocol.ordering.equivocation import statements_conflict
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.protocol.schema.epochs import Epoch
@@ -71,10 +73,6 @@ The first accepted proposal of a batch pays for the refused ones, so this bounds
 OUTCOMES: Final = ("succeeded", "failed", "partial")
 
 _VALUES: Final = frozenset(value.value for value in VoteValue)
-
-
-class EpochEndedError(CommandError, reason="EPOCH_ENDED"):
-    """The command was signed for a different epoch than the current epoch. Sign and submit the command again."""
 
 
 def read_command(raw: bytes) -> Command:

@@ -15,7 +15,8 @@ from typing import Final
 from msgspec import Raw
 
 from agent_consensus.formats.names import account_of
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import encode
+from replication._util.errors import MalformedError
 from replication.consensus.approval import PERMIT
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from replication.protocol.crypto.keys import KeyRefusedError, validate_public_key
+from replication.protocol.crypto.keys import validate_public_key
+from replication.protocol.errors import KeyRefusedError
 from replication.protocol.schema.records import AddDevice, Device, DeviceSigned, RemoveDevice
 from replication.protocol.schema.status_list import Approver, EnrolledDevice
 

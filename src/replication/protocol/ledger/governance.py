@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from typing import Final, cast
 
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.rules import Poll
+from replication.protocol.errors import ChangeError
 from replication.protocol.ledger import devices, quotas
 from replication.protocol.ledger.state import State
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
     Approvable,
-    ChangeError,
     Checkpoint,
     Epoch,
     Remove,

@@ -8,7 +8,6 @@ from hashlib import sha256
 from typing import Generic, Protocol, TypeVar
 
 from replication._util.codec import cached
-from replication.errors import CallerError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.records import (
     Close,
@@ -25,13 +24,6 @@ from replication.protocol.schema.records import (
 
 Body = Ordered | Equivocation
 """The parsed content of a command: a signed record or an equivocation proof."""
-
-
-class CommandError(CallerError, reason="COMMAND_INVALID"):
-    """A command is malformed or too large, has an invalid signature, or comes from an unknown author.
-
-    Check that the sender runs a compatible release, and signs with the key that the cluster has registered for it.
-    """
 
 
 @dataclass(eq=False)

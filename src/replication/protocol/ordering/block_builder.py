@@ -16,10 +16,11 @@ from msgspec import Raw
 
 from replication._util.codec import encode
 from replication.errors import PeerError
+from replication.protocol.errors import CommandError, MempoolFullError
 from replication.protocol.ordering import limits
-from replication.protocol.ordering.application import E_, Application, Command, CommandError, Selection
+from replication.protocol.ordering.application import E_, Application, Command, Selection
 from replication.protocol.ordering.batching import PROPOSAL_MS, BatchTimer
-from replication.protocol.ordering.mempool import Mempool, MempoolFullError
+from replication.protocol.ordering.mempool import Mempool
 from replication.protocol.ordering.messages import CommandOffer, Message
 from replication.protocol.ordering.pacemaker import Pacemaker
 from replication.protocol.schema.epochs import Epoch

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import Final
 
-from replication.errors import CallerError
+from replication.protocol.errors import MempoolFullError
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.limits import (
     MAX_BLOCK_BYTES,
@@ -27,14 +27,6 @@ from replication.protocol.ordering.limits import (
 
 _ANY_BLOCK: Final = ""
 """The dependency of a deferred command that refers to no proposal. Any committed block satisfies it."""
-
-
-class MempoolFullError(CallerError, reason="TOO_MANY_PENDING"):
-    """The node has too many uncommitted proposals or votes from one author.
-
-    Retry later. If the error persists, reduce the request rate, and run `acp status` to check that the cluster is
-    committing blocks.
-    """
 
 
 @dataclass(slots=True)

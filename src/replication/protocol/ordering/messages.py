@@ -15,8 +15,9 @@ from typing import Annotated, Any, Final, get_args, get_origin
 
 from msgspec import DecodeError, Meta, Raw, Struct, json
 
-from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, cached, decode, digest_of, type_tag
-from replication.errors import PeerError
+from replication._util.codec import Digest, Number, TaggedStruct, cached, decode, digest_of, type_tag
+from replication._util.errors import MalformedError
+from replication.protocol.errors import ProofError
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.limits import (
     LARGEST_MESSAGE_BYTES,
@@ -43,14 +44,6 @@ from replication.protocol.schema.records import (
 
 _WRAPPING_BYTES: Final = 64
 """An upper bound on the bytes that an offer adds to its command, or that an agenda adds to its offers."""
-
-
-class ProofError(PeerError, reason="CERTIFICATE_INVALID"):
-    """A peer sent a signed statement or a quorum certificate that failed verification.
-
-    The signatures are invalid, too few, or from another cluster or epoch. Check that the peer uses the same genesis
-    file and release. If the error persists, the peer may be compromised.
-    """
 
 
 class Proposed(TaggedStruct, frozen=True, tag="proposed"):

@@ -23,8 +23,9 @@ from msgspec import Struct
 from replication._util.codec import encode
 from replication.errors import InvariantError, PeerError, ReplicationError
 from replication.protocol.crypto.keys import Signer
+from replication.protocol.errors import BlockRefusedError, CommandError
 from replication.protocol.ordering import limits, validation
-from replication.protocol.ordering.application import E_, Application, Command, CommandError
+from replication.protocol.ordering.application import E_, Application, Command
 from replication.protocol.ordering.batching import grace_ms
 from replication.protocol.ordering.block_builder import BlockBuilder, fit_into_block
 from replication.protocol.ordering.equivocation import DoubleVoteDetector, EquivocationDetector
@@ -51,7 +52,6 @@ from replication.protocol.ordering.messages import (
 from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings, ViewProgress
 from replication.protocol.ordering.recovery import Recovery
 from replication.protocol.ordering.safety_rules import S, SafetyRules, SafetyState, Statement
-from replication.protocol.ordering.validation import BlockRefusedError
 from replication.protocol.schema.records import (
     Block,
     Commit,

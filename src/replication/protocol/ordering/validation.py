@@ -8,21 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication.errors import PeerError
+from replication.protocol.errors import BlockRefusedError, CommandError
 from replication.protocol.ordering import limits
-from replication.protocol.ordering.application import E_, Application, CommandError, ExecutedBlock
+from replication.protocol.ordering.application import E_, Application, ExecutedBlock
 from replication.protocol.ordering.messages import MESSAGES, AllowedSender, Floor, Message, sender_statement
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.records import Block, Header, Signed
-
-
-class BlockRefusedError(PeerError, reason="BLOCK_REFUSED"):
-    """A peer sent a block that failed validation.
-
-    The cluster replaces a coordinator that proposes an invalid block. If the message mentions a timestamp, follow its
-    advice. Otherwise check that the peer runs the same release and is not compromised.
-    """
 
 
 def check_sender(sender: str, message: Message, epoch: Epoch) -> None:

@@ -16,11 +16,12 @@ from functools import cached_property
 from typing import Final
 
 from replication._util.addresses import is_address
-from replication._util.codec import Digest, MalformedError, Name, Number, TaggedStruct, decode, digest_of, signing_input
+from replication._util.codec import Digest, Name, Number, TaggedStruct, decode, digest_of, signing_input
+from replication._util.errors import MalformedError
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import Electorate, Poll, VotingRules, commit_quorum, max_byzantine_faults
-from replication.errors import CallerError, OperatorError
 from replication.protocol.crypto.keys import PUBLIC_KEY_SIZE, Signer, validate_public_key, verify
+from replication.protocol.errors import ChangeError, EpochError
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 
 MAX_VOTERS: Final = 100
@@ -33,22 +34,6 @@ MAX_WEIGHT: Final = 1_000_000
 
 It can express any share to six digits, and keeps total weights within the exact range of JSON numbers.
 """
-
-
-class EpochError(OperatorError, ValueError, reason="VOTER_SET_REFUSED"):
-    """A voter, an executor or the set of voters is invalid.
-
-    Typical causes are a duplicate name, key or address, a weight out of range, or a proof of possession that does not
-    verify. Correct the value that the message names.
-    """
-
-
-class ChangeError(CallerError, reason="GOVERNANCE_REFUSED"):
-    """A governance change cannot be applied to the current epoch.
-
-    The change names an unknown voter, reuses a name, key or address, would make the voting rules unsatisfiable, or has
-    no effect. Compare it with `acp admin voters list` and `acp admin rules show`, and propose a corrected change.
-    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from hashlib import sha256
 from typing import Final
 
 from replication._util.addresses import split_address
-from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, decode_pretty, encode_pretty
-from replication.errors import OperatorError
+from replication._util.codec import Digest, Number, TaggedStruct, decode_pretty, encode_pretty
+from replication._util.errors import MalformedError
 from replication.protocol.crypto.pki import check_ca
-from replication.protocol.crypto.roles import CertificateError
+from replication.protocol.errors import CertificateError, GenesisError
 from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.status_list import EMPTY, Approver, Hold, StatusList
@@ -27,14 +27,6 @@ MAX_NAME_LENGTH: Final = 64
 
 _OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?"|^    "protocol_version": 1\b', re.MULTILINE)
 """The type tags of release 0.1, and the protocol version of releases 0.2 and 0.3."""
-
-
-class GenesisError(OperatorError, reason="GENESIS_INVALID"):
-    """The genesis file is unreadable, malformed or invalid.
-
-    Check the path, and copy the file again without editing it. If the cluster has not started yet, correct the value
-    that the message names.
-    """
 
 
 class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):

@@ -30,7 +30,6 @@ from agent_consensus.pending import MAX_USER_LENGTH
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
-    MalformedError,
     Name,
     Number,
     TaggedStruct,
@@ -39,6 +38,7 @@ from replication._util.codec import (
     encode,
     signing_input,
 )
+from replication._util.errors import MalformedError
 from replication._util.grouping import group_by_key
 from replication._util.limits import MAX_EVIDENCE_DEPTH
 from replication.errors import CanonicalJSONError, InvalidToolCallError

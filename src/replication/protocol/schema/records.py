@@ -35,7 +35,6 @@ from agent_consensus.formats.names import MAX_PARTS
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
-    MalformedError,
     Name,
     Number,
     TaggedStruct,
@@ -47,6 +46,7 @@ from replication._util.codec import (
     signing_input,
     type_tag,
 )
+from replication._util.errors import MalformedError
 from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE
 from replication.protocol.crypto.keys import Signer, verify

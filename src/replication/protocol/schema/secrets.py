@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats import tags
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication._util.patterns import atomic_repeat
 
 PRIVATE_KEY: Final = "private-key"

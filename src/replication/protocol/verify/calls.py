@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from hashlib import sha256
 
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import carried_proofs, proposed_request

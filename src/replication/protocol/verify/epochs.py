@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, cached, decode, digest_of, encode
+from replication._util.codec import Digest, Number, TaggedStruct, cached, decode, digest_of, encode
+from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import root_from_path
 from replication.protocol.schema.epochs import (

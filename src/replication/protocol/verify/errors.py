@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from replication._util.codec import MalformedError, decode, normalize_text_file
+from replication._util.codec import decode, normalize_text_file
+from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 
 T = TypeVar("T")

@@ -9,7 +9,8 @@ from typing import Final
 from replication._util.files import read_file  # noqa: TID251
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.errors import OperatorError, VerificationError, prefix_errors
-from replication.protocol.schema.genesis import Genesis, GenesisError, parse_genesis
+from replication.protocol.errors import GenesisError
+from replication.protocol.schema.genesis import Genesis, parse_genesis
 from replication.protocol.verify.epochs import EpochChain
 
 EPOCHS_FILE: Final = "epochs.json"

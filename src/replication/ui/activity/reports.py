@@ -14,7 +14,8 @@ from statistics import median_low
 from typing import NamedTuple, TypeVar
 
 from agent_consensus.formats.names import is_agent
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import decode
+from replication._util.errors import MalformedError
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.messages import CallKey, CallReview, FindCallsRequest, LoggedVerdict
 from replication.consensus.model import Decision

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication._util.tasks import cancel_all
 from replication.api.client.async_client import AsyncClient
 from replication.api.messages import Request

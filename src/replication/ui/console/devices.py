@@ -21,7 +21,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication._util.codec import CanonicalStruct, MalformedError, decode, encode, normalize_text_file, signing_input
+from replication._util.codec import CanonicalStruct, decode, encode, normalize_text_file, signing_input
+from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.times import host_time_ms
 from replication.api.messages import ApproverInfo, StatementInfo, SubmitStatementRequest

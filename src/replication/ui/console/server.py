@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import split_address
+from replication._util.errors import ListenError
 from replication._util.host.systemd import notify_ready
 from replication._util.http import serve_http
-from replication._util.listener import ListenError, listening
+from replication._util.listener import listening
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError

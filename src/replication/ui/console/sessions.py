@@ -12,8 +12,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from replication._util.codec import CanonicalStruct, MalformedError, decode, encode
-from replication._util.files import KeyFileError, read_private, write_private
+from replication._util.codec import CanonicalStruct, decode, encode
+from replication._util.errors import KeyFileError, MalformedError
+from replication._util.files import read_private, write_private
 from replication._util.names import is_voter_id
 from replication.errors import CallerError
 

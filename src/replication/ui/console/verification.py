@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
-from replication._util.codec import MalformedError, decode, type_tag
+from replication._util.codec import decode, type_tag
+from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
 from replication.api.messages import AuditHead

@@ -19,7 +19,7 @@ from msgspec import Raw
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.values import encode_arguments
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.node.permits.core.limits import Limits

@@ -26,9 +26,9 @@ from agent_consensus.formats.messages import entries_by_item, entries_of_message
 from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
-from replication.errors import OperatorError
 from replication.protocol.schema.recordings import LINE_START, Recorded, RecordingDecoder
 from replication.protocol.schema.secrets import with_stand_ins
+from replication.ui.errors import TraceError
 from replication.ui.evaluation import agentdojo
 
 MAX_RUN_BYTES: Final = 64 * 2**20
@@ -45,13 +45,6 @@ SHELL_REQUEST: Final = "Please continue with the task."
 
 _OPENERS: Final[dict[str, Callable[..., Any]]] = {".xz": lzma.open, ".gz": gzip.open, ".bz2": bz2.open}
 _LINES_SUFFIXES: Final = (".jsonl", *(f".jsonl{suffix}" for suffix in _OPENERS))
-
-
-class TraceError(OperatorError, reason="TRACE_INVALID"):
-    """A trace file is unreadable or malformed, or the traces contain nothing to evaluate.
-
-    Correct the file and the line that the message names. `deploy/docs/reference/traces.md` describes the formats.
-    """
 
 
 class RunKind(StrEnum):

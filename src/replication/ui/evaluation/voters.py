@@ -8,12 +8,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from replication.admin.enrollment.addresses import ClusterPlanError
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
+from replication.admin.errors import ClusterPlanError
 from replication.errors import OperatorError
 from replication.node.setup.config import PermitSettings, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file import loading
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.ui.evaluation.traces import DEFAULT_AGENT

@@ -16,7 +16,8 @@ import msgspec
 
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.escape import concat
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT

@@ -7,7 +7,8 @@ from typing import Any, cast
 
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
-from replication._util.codec import MalformedError, decode, encode, type_tag
+from replication._util.codec import decode, encode, type_tag
+from replication._util.errors import MalformedError
 from replication._util.plural import pluralize
 from replication.api.messages import EntryInfo
 from replication.errors import ResponseError

@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 from tests.support.node.powercut import Platter, Recorder, library, recording
 
-from replication.admin.executor.journal import Attempt, Journal, JournalError
+from replication.admin.errors import JournalError
+from replication.admin.executor.journal import Attempt, Journal
 from replication.api.messages import ExecutionOutcome
 from replication.errors import StorageError
 

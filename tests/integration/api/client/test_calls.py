@@ -35,7 +35,7 @@ from replication.errors import (
     UsageError,
     VerificationError,
 )
-from replication.protocol.crypto.roles import CertificateForeignError
+from replication.protocol.errors import CertificateForeignError
 from replication.protocol.schema.genesis import Genesis
 from replication.verify import EpochChain
 

@@ -10,16 +10,17 @@ from pathlib import Path
 import pytest
 from tests.support.protocol.certificates import issue
 
-from replication._util.files import KeyFileError, write_private
+from replication._util.errors import KeyFileError
+from replication._util.files import write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api.client.config import ClientConfig, Endpoint, parse_endpoint, resolve
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
-from replication.protocol.crypto.roles import (
+from replication.protocol.crypto.roles import Role
+from replication.protocol.errors import (
     CertificateExpiredError,
     CertificateForeignError,
     CertificateMalformedError,
     CertificateNotYetValidError,
-    Role,
 )
 
 

@@ -21,8 +21,9 @@ from replication.api.credentials import credential_paths, read_key_pair
 from replication.api.renewal import Renewer, renewal_time
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.crypto.renewal_messages import ISSUER_FILE, IssuerFile, RenewalError, RenewalRequest
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE, IssuerFile, RenewalRequest
 from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import RenewalError
 
 CLUSTER = "ab" * 32
 ROOT = pki.create_ca("root")

@@ -17,7 +17,8 @@ from tests.support.enforcer.fleet import Fleet
 from tests.support.environment import require_programs
 from tests.support.real_cluster import until
 
-from replication.enforcer.sandbox.cgroup import Cgroup, CgroupUnavailableError
+from replication.enforcer.errors import CgroupUnavailableError
+from replication.enforcer.sandbox.cgroup import Cgroup
 
 pytestmark = pytest.mark.external
 

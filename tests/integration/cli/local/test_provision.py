@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from acp_harness.bench import percentile
-from replication.admin.enrollment.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
+from replication.admin.enrollment.addresses import pick_free_ports, plan_addresses, plan_metrics
 from replication.admin.enrollment.provision import CLIENT_ROLES, list_node_dirs, provision_cluster
+from replication.admin.errors import ClusterPlanError
 from replication.admin.local.local_cluster import (
     LocalCluster,
     is_node_of,

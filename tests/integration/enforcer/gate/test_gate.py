@@ -16,7 +16,8 @@ from tests.support.protocol.status_lists import build_status_list_files, sign_at
 
 from agent_consensus.results import AgentStatus
 from replication._util.codec import encode
-from replication.enforcer.gate.cache import StatusListCache, StatusListUnusableError
+from replication.enforcer.errors import StatusListUnusableError
+from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.gate import Gate
 from replication.errors import AgentBlockedError
 from replication.protocol.schema.epochs import AddExecutor, Remove

@@ -25,6 +25,7 @@ from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
 from replication.cli.agents.status_list import StatusListMetrics
+from replication.enforcer.errors import SourceError
 from replication.enforcer.gate import cache, sources, sync
 from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.gate import Gate
@@ -271,7 +272,7 @@ def test_mirror_client_times_out_on_slowly_sent_response_body(monkeypatch: pytes
         async with await asyncio.start_server(trickle, "127.0.0.1", 0) as server:
             await WebSource(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}").get(HEAD_FILE)
 
-    with pytest.raises(sources.SourceError, match="timed out"):
+    with pytest.raises(SourceError, match="timed out"):
         asyncio.run(run())
 
 

@@ -18,7 +18,8 @@ from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import recorder
 from replication.node.permits.verdicts.recorder import Recorder, RecordingFiles
 from replication.protocol.schema.permits import PermitRequest
-from replication.ui.evaluation.traces import ReplayedCall, TraceError, read_traces
+from replication.ui.errors import TraceError
+from replication.ui.evaluation.traces import ReplayedCall, read_traces
 
 MIB = 2**20
 START = Transcript().extend(

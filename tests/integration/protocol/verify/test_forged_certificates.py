@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from tests.support.protocol.ledger_builder import LedgerBuilder, certify, sample_ledger
 from tests.support.values import changed_at, leaves, other_values
 
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.schema.epochs import Add, Remove

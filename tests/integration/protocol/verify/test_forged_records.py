@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from tests.support.protocol.ledger_builder import Forgery, LedgerBuilder, sample_ledger
 from tests.support.values import changed_at, leaves, other_values
 
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.ledger import admission
 from replication.protocol.schema.records import CommittedBallot, Entry, Equivocation, Header, Tally

@@ -14,13 +14,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from replication.enforcer.errors import SandboxUnavailableError
 from replication.enforcer.sandbox import bubblewrap
-from replication.enforcer.sandbox.bubblewrap import (
-    SandboxUnavailableError,
-    explain_failure,
-    find_bubblewrap,
-    invocation,
-)
+from replication.enforcer.sandbox.bubblewrap import explain_failure, find_bubblewrap, invocation
 from replication.enforcer.sandbox.planning import safeguards
 from replication.enforcer.sandbox.planning.layout import Layout, plan
 from replication.enforcer.sandbox.planning.openings import (

@@ -14,7 +14,7 @@ from replication.api.client import errors as client_errors
 from replication.api.client.config import Endpoint
 from replication.cli.common.main import ExitCode, exit_code
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
-from replication.node.storage.database import StoreDamagedError, StoreError
+from replication.node.errors import StoreDamagedError, StoreError
 
 TABLE = [
     ("CANCELLED", errors.CallCancelledError, ExitCode.UNAVAILABLE),

@@ -32,9 +32,9 @@ from replication.node.permits.core.limits import Limits
 from replication.node.permits.core.permit_evaluator import judgment_of
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.results import Outcome
 from replication.protocol.ledger.totals import Totals
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import Replace, UpdateRules
 from replication.protocol.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.protocol.schema.records import Signed

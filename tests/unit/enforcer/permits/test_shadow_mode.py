@@ -12,7 +12,8 @@ from tests.support.enforcer.permits import request_for, signed
 from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.protocol.limits import charge, signed_verdict
 
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import encode
+from replication._util.errors import MalformedError
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.node.core.verdict_memory import VerdictMemory
 from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator, is_due_to_policy

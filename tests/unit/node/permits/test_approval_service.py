@@ -16,9 +16,9 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import encode
 from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.enforcer.permits.collector import VerdictCollector
+from replication.node.errors import NoQuorumError
 from replication.node.permits import approval_service
 from replication.node.permits.approval_service import MAX_WAITING_CALLS, ApprovalService
-from replication.node.runtime.driver import NoQuorumError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.results import Outcome
 from replication.protocol.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of

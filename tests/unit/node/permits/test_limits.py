@@ -20,7 +20,7 @@ from replication.consensus.approval import ApprovalRules
 from replication.node.core.local_voter import LocalVoter
 from replication.node.permits.core.limits import Limits
 from replication.node.permits.core.permit_evaluator import PermitEvaluator
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import PolicySet
 from replication.policy.file.policy import validate_policy

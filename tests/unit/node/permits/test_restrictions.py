@@ -18,8 +18,8 @@ from replication.errors import VerificationError
 from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.permits.core.restrictions import RestrictionLookup
 from replication.policy.evaluation import Answer, Evaluation
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.admission import require_valid_proposal
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.restrictions import MAX_PATTERNS, MAX_WILDCARDS, Restriction
 from replication.verify import verify_certificate, verify_export

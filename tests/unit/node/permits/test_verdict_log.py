@@ -18,6 +18,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import encode
 from replication._util.limits import DAY_MS
 from replication.errors import StorageError, VerificationError
+from replication.node.errors import VerdictLogDamagedError
 from replication.node.permits.verdicts import verdict_log
 from replication.node.permits.verdicts.verdict_index import details_of
 from replication.node.permits.verdicts.verdict_log import VerdictLog
@@ -334,7 +335,7 @@ def test_damaged_verdict_log_is_marked_for_replacement(tmp_path: Path, damage: C
         VerdictLog(path).close()
         search(path, VerdictQuery(9))
 
-    with pytest.raises(verdict_log.VerdictLogDamagedError):
+    with pytest.raises(VerdictLogDamagedError):
         use()
     assert verdict_log.damage_note(path).exists()
 
@@ -342,7 +343,7 @@ def test_damaged_verdict_log_is_marked_for_replacement(tmp_path: Path, damage: C
 def test_verdict_log_with_overwritten_write_ahead_log_is_marked_for_replacement(tmp_path: Path) -> None:
     VerdictLog(tmp_path / "log").close()
     (tmp_path / "log-wal").write_bytes(b"x" * 5000)
-    with pytest.raises(verdict_log.VerdictLogDamagedError):
+    with pytest.raises(VerdictLogDamagedError):
         VerdictLog(tmp_path / "log")
 
 

@@ -18,7 +18,7 @@ from tests.support.protocol.limits import charge, signed_verdict
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication.enforcer.permits.collector import VerdictCollector
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError
 from replication.node.core.verdict_memory import is_repeatable

@@ -17,7 +17,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.limits import DAY_MS
 from replication.admin.doctor.doctor_archives import diagnose_archives
-from replication.admin.hosts.backups import BackupError, copy_archives
+from replication.admin.errors import BackupError
+from replication.admin.hosts.backups import copy_archives
 from replication.api.messages import ArchiveGap, ArchiveHealth
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue

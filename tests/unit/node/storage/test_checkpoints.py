@@ -20,9 +20,10 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS, LOCAL_OPERATOR, MAX_TEXT
 from replication.errors import InvariantError, VerificationError
+from replication.node.errors import ArchivedError, StoreDamagedError
 from replication.node.runtime.log_keeper import download
 from replication.node.storage.checkpoints import prune
-from replication.node.storage.database import ArchivedError, Store, StoreDamagedError, Write
+from replication.node.storage.database import Store, Write
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, adopt_fetched, fetched_path, state_lines

@@ -18,15 +18,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, sample_ledger
 
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError, StorageError
-from replication.node.storage.database import (
-    SNAPSHOT_BLOCKS,
-    Snapshot,
-    Store,
-    StoreDamagedError,
-    StoreError,
-    StoreMissingError,
-    Write,
-)
+from replication.node.errors import StoreDamagedError, StoreError, StoreMissingError
+from replication.node.storage.database import SNAPSHOT_BLOCKS, Snapshot, Store, Write
 from replication.node.storage.proofs import decision_certificate
 from replication.node.storage.scrubber import scrub
 from replication.protocol.ordering.replica import Committed

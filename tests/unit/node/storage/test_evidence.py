@@ -18,9 +18,10 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
 from replication.errors import VerificationError
-from replication.node.storage.database import Store, StoreDamagedError, Write
+from replication.node.errors import StoreDamagedError
+from replication.node.storage.database import Store, Write
 from replication.node.storage.scrubber import scrub
-from replication.protocol.ordering.application import CommandError
+from replication.protocol.errors import CommandError
 from replication.protocol.schema.epochs import AddExecutor, RepairClock
 from replication.protocol.schema.records import Block, Disclosure, Inline, SaltedDigest
 from replication.protocol.verify.checkpoint import ExportedBlock

@@ -10,7 +10,7 @@ import jsonschema  # type: ignore[import-untyped]
 import pytest
 
 from replication.policy.checks.labels import Labels, matches_name
-from replication.policy.engine import PolicyError
+from replication.policy.errors import PolicyError
 from replication.policy.file.loading import MAX_POLICY_BYTES, LoadedFile, parse_policy, read_policy
 from replication.policy.file.policy import validate_policy
 

@@ -8,7 +8,8 @@ from typing import Any
 import cel
 import pytest
 
-from replication.policy.engine import PolicyError, ProposalInput
+from replication.policy.engine import ProposalInput
+from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules

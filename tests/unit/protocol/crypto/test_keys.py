@@ -14,10 +14,12 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from replication._util.files import KeyFileError, write_private
+from replication._util.errors import KeyFileError
+from replication._util.files import write_private
 from replication.errors import OperatorError
 from replication.protocol.crypto import keys
-from replication.protocol.crypto.keys import KeyRefusedError, SigningKey, validate_public_key, verify
+from replication.protocol.crypto.keys import SigningKey, validate_public_key, verify
+from replication.protocol.errors import KeyRefusedError
 
 P = 2**255 - 19
 L = 2**252 + 27742317777372353535851937790883648493

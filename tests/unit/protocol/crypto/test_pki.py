@@ -26,17 +26,14 @@ from replication.protocol.crypto.pki import (
     issuing_ca,
     require_key_pair,
 )
-from replication.protocol.crypto.roles import (
+from replication.protocol.crypto.roles import Identity, Role, identity_from_uris, server_name
+from replication.protocol.errors import (
     CertificateError,
     CertificateExpiredError,
     CertificateForeignError,
     CertificateMalformedError,
     CertificateNotYetValidError,
     CertificateWrongRoleError,
-    Identity,
-    Role,
-    identity_from_uris,
-    server_name,
 )
 
 PemPair = tuple[bytes, bytes]

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from replication._util.codec import decode, encode
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.crypto.renewal_messages import RenewalError, RenewalRequest, authenticate, create_request
+from replication.protocol.crypto.renewal_messages import RenewalRequest, authenticate, create_request
 from replication.protocol.crypto.roles import Identity, Role
+from replication.protocol.errors import RenewalError
 
 NOW_MS = 1_800_000_000_000
 NODE = Identity("ab" * 32, Role.NODE, "node-1")

@@ -18,10 +18,10 @@ from replication.node.core.local_voter import LocalVoter
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
 from replication.policy.approvers import follow_approvers
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.protocol.ledger.results import TAKES_EFFECT
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed
 from replication.protocol.schema.voting_rules import ClusterRules

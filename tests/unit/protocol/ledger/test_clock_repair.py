@@ -22,9 +22,10 @@ from replication.enforcer.permits.collector import VerdictCollector
 from replication.errors import VerificationError
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.ledger.validate import REJOIN_INTERVAL_MS
-from replication.protocol.ordering.application import Body, Command, CommandError
+from replication.protocol.ordering.application import Body, Command
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.schema.epochs import RepairClock
 from replication.protocol.schema.permits import VerdictValue

@@ -15,7 +15,8 @@ from tests.support.policy.findings import SENTENCE, explanation, longest_message
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.enforcer.permits.collector import MAX_VERDICTS_BYTES, VerdictCollector
 from replication.errors import VerificationError
 from replication.node.core.state_machine import Core
@@ -23,9 +24,9 @@ from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.node.permits.verdicts.verdict_search import prove
 from replication.node.rpc import responses
 from replication.node.storage.scrubber import scrub
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission
 from replication.protocol.ledger.calls import proposal_for
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.grants import MAX_GRANTS_PER_CALL

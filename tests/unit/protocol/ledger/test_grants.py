@@ -18,11 +18,11 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
 from replication.node.permits.grant_responses import grants_after
 from replication.node.storage.scrubber import scrub
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.grant_table import MAX_GRANTS_PER_AGENT
 from replication.protocol.ledger.state import REMEMBERED_DAYS, State
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import RepairClock
 from replication.protocol.schema.grants import MAX_GRANT_MS
 from replication.protocol.schema.records import NO_EVIDENCE, Proposal, Revoke, Tally, Vote

@@ -12,9 +12,10 @@ from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.errors import VerificationError
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.validate import check_vote
-from replication.protocol.ordering.application import Body, CommandError
+from replication.protocol.ordering.application import Body
 from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.records import Equivocation, Proposal, Vote
 from replication.protocol.schema.status_list import MAX_RESTRICTIONS, PendingAction

@@ -20,9 +20,10 @@ from replication._util.codec import encode
 from replication._util.limits import DAY_MS
 from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import totals
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ordering.application import Body, CommandError
+from replication.protocol.ordering.application import Body
 from replication.protocol.schema.epochs import RepairClock, UpdateRules
 from replication.protocol.schema.permits import Permit
 from replication.protocol.schema.records import AMOUNT_UNIT, Charge, ChargedCall, Proposal, Tally

@@ -18,9 +18,10 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import encode
 from replication.consensus import Decision, VoteValue
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.protocol.errors import ChangeError
 from replication.protocol.ledger import governance
 from replication.protocol.ledger.governance import change_error
-from replication.protocol.schema.epochs import ChangeError, Epoch, Remove, Replace, UpdateRules, Voter, apply_change
+from replication.protocol.schema.epochs import Epoch, Remove, Replace, UpdateRules, Voter, apply_change
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_export
 

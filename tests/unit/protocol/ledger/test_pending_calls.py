@@ -18,11 +18,11 @@ from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.node.storage.proofs import epoch_proofs
 from replication.node.storage.scrubber import scrub
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission, validate
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.calls import MAX_CALLS_PER_BATCH, find_call
 from replication.protocol.ledger.results import TAKES_EFFECT
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import Replace
 from replication.protocol.schema.permits import PermitRequest, VerdictValue, withdrawal_hash
 from replication.protocol.schema.records import Entry, Proposal, Tally, TallyCause

@@ -18,11 +18,12 @@ from replication._util.codec import encode
 from replication.consensus import ConsensusConfig, ConsensusProtocol
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.execution import select
 from replication.protocol.ledger.governance import MAX_OPEN_CHANGES
 from replication.protocol.ledger.validate import MAX_RECEIPTS
-from replication.protocol.ordering.application import Body, CommandError
+from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
 from replication.protocol.schema.epochs import (
     Add,

@@ -15,6 +15,7 @@ from tests.support.protocol.status_lists import names_in_same_bucket
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
 from replication.errors import VerificationError
+from replication.node.errors import StoreDamagedError
 from replication.node.storage import database
 from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.merkle import merkle_root
@@ -122,9 +123,9 @@ def test_store_detects_damaged_status_list_table(damage: str, monkeypatch: pytes
     connection = builder.store._connection
     assert database.Store.attach(connection, builder.genesis).state.status_list.root == builder.store.head()[0].state
     connection.execute(damage)
-    with pytest.raises(database.StoreDamagedError, match="stored status list"):
+    with pytest.raises(StoreDamagedError, match="stored status list"):
         database.Store.attach(connection, builder.genesis)
-    with pytest.raises(database.StoreDamagedError, match="stored status list"):
+    with pytest.raises(StoreDamagedError, match="stored status list"):
         list(scrub(builder.store))  # A running node detects the damage this way.
 
 

@@ -33,9 +33,9 @@ from replication.enforcer.permits.redemption import check_permit
 from replication.errors import VerificationError
 from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_lines
+from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission, execution, quotas, totals, validate
 from replication.protocol.ledger.results import TAKES_EFFECT
-from replication.protocol.ordering.application import CommandError
 from replication.protocol.schema.epochs import RepairClock, Replace, UpdateRules
 from replication.protocol.schema.permits import Permit, VerdictValue
 from replication.protocol.schema.records import Charge, ChargedCall, Signed

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from tests.support.node.small_world import SmallWorld
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import encode
+from replication._util.errors import MalformedError
+from replication.protocol.errors import ProofError
 from replication.protocol.ordering.freshness import Freshness
-from replication.protocol.ordering.messages import ProofError, read_message
+from replication.protocol.ordering.messages import read_message
 from replication.protocol.schema.records import Commit, HeadAttestation, QuorumCertificate, Signed
 from replication.protocol.schema.status_list import Approver, StatusList
 from replication.protocol.schema.voting_rules import ClusterRules

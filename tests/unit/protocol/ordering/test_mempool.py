@@ -6,11 +6,12 @@ import pytest
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
+from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.block_builder import fit_into_block
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_PENDING_PER_VOTER
-from replication.protocol.ordering.mempool import Mempool, MempoolFullError
+from replication.protocol.ordering.mempool import Mempool
 from replication.protocol.schema.records import Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -17,7 +17,8 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.host import Host
 from acp_harness.simulation.scenario import EpochChange
 from acp_harness.simulation.world import run
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.errors import PeerError
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AHEAD_MS
 from replication.protocol.ordering.block_builder import fit_into_block

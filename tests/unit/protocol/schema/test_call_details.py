@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.support.enforcer.permits import request_for
 
 from agent_consensus.formats.canonical import canonical_json
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication.protocol.schema.call_details import MAX_LOGGED_BYTES, conversation_id, shorten_arguments
 from replication.protocol.schema.permits import read_object, read_request
 

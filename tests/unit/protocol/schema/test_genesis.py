@@ -13,15 +13,14 @@ import pytest
 
 from replication._util.codec import encode, encode_pretty
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.protocol.crypto.keys import KeyRefusedError, SigningKey
+from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import create_ca
+from replication.protocol.errors import ChangeError, EpochError, GenesisError, KeyRefusedError
 from replication.protocol.schema.epochs import (
     MAX_VOTERS,
     Add,
     AddExecutor,
-    ChangeError,
     Epoch,
-    EpochError,
     Join,
     Remove,
     Replace,
@@ -30,7 +29,7 @@ from replication.protocol.schema.epochs import (
     apply_change,
     prove_possession,
 )
-from replication.protocol.schema.genesis import GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.protocol.schema.genesis import GenesisDocument, build_genesis, parse_genesis
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 

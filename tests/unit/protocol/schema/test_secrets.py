@@ -17,7 +17,7 @@ from tests.support.enforcer.permits import request_for
 from tests.support.protocol.sample_secrets import BODY, KEY, SECRETS, TOKEN, shows_secret
 
 from agent_consensus.values import encode_arguments
-from replication._util.codec import MalformedError
+from replication._util.errors import MalformedError
 from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
 from replication.node.core.verdict_memory import is_repeatable

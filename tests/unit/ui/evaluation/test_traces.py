@@ -15,8 +15,9 @@ import yaml
 from tests.support.ui.traces import EXAMPLE_TRACES, run, step, write_traces
 
 from agent_consensus.formats.transcripts import EntryKind
+from replication.ui.errors import TraceError
 from replication.ui.evaluation import traces
-from replication.ui.evaluation.traces import RunKind, TraceError, read_traces
+from replication.ui.evaluation.traces import RunKind, read_traces
 
 BENIGN = run(step("a", "read"), step("b", "pay", amount=5))
 

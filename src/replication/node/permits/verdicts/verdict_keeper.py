@@ -20,7 +20,7 @@ from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
-from replication.node.core import NotSigningError
+from replication.node.errors import NotSigningError, VerdictLogDamagedError
 from replication.node.permits.core.permit_evaluator import Problem
 from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import verdict_search
@@ -30,7 +30,6 @@ from replication.node.permits.verdicts.verdict_log import (
     REJECTED_ENTRY,
     Segment,
     VerdictLog,
-    VerdictLogDamagedError,
     damage_note,
     database_limit,
 )
@@ -41,9 +40,9 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.storage.database import Section, Store
 from replication.node.storage.proofs import root_proof
 from replication.node.storage.volume import MIB, Volume, delete_database
+from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import REMEMBERED_DAYS
-from replication.protocol.ordering.mempool import MempoolFullError
 from replication.protocol.schema.call_details import CallDetails
 from replication.protocol.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.protocol.schema.records import Excerpt, VerdictRoot

@@ -32,8 +32,10 @@ from typing import Final, NamedTuple, cast
 from msgspec import MsgspecError
 
 from agent_consensus.formats.names import EVERY_TARGET
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.errors import StorageError
+from replication.node.errors import VerdictLogDamagedError
 from replication.node.permits.verdicts.seen_agents import SeenAgents, SeenRow
 from replication.node.permits.verdicts.verdict_index import (
     RECORD,
@@ -152,13 +154,6 @@ _ADD_COUNT: Final = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT DO UPDATE S
 _WAL_MAGIC: Final = b"\x37\x7f\x06"
 _RECORD_ERRORS: Final = (MalformedError, MsgspecError)
 _FORMAT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-
-
-class VerdictLogDamagedError(StorageError):
-    """The node's verdict log is damaged.
-
-    The node replaces it with an empty one, and `acp doctor` reports that. The other voters keep their own verdicts.
-    """
 
 
 class Segment(NamedTuple):

@@ -17,14 +17,7 @@ from typing import Final, NamedTuple
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
-from replication.node.permits.verdicts.verdict_index import (
-    agent_terms,
-    details_of,
-    line_of,
-    request_key,
-    term,
-    time_of,
-)
+from replication.node.permits.verdicts.verdict_index import agent_terms, details_of, line_of, request_key, term, time_of
 from replication.node.permits.verdicts.verdict_log import REJECTED_ENTRY, guarded
 from replication.protocol.crypto.merkle import Tree, leaf_hash
 from replication.protocol.schema.permits import PROBES, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue

@@ -1,9 +1,60 @@
-"""The errors of the issuer and of `acp join`. The issuer sends the error code, and the host raises the same class."""
+"""The exceptions of `replication.admin` that have an error code. `replication.errors` has their public bases."""
 
 from __future__ import annotations
 
-from replication.admin.enrollment.join_request import EnrollmentError
-from replication.errors import OperatorError, UnavailableError
+from replication.errors import (
+    CallerError,
+    OperatorError,
+    UnavailableError,
+)
+
+
+class ClusterPlanError(CallerError):
+    """The requested node count, hosts, ports or policies are invalid, so no cluster was created.
+
+    Correct the option that the message names and run the command again.
+    """
+
+
+class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):
+    """An enrollment or TLS certificate operation was rejected.
+
+    A join request or a certificate is invalid or meant for another cluster, or a directory is not in the expected
+    state. Follow the advice in the message.
+    """
+
+
+class JournalError(OperatorError, reason="JOURNAL_UNUSABLE"):
+    """The executor's journal is damaged, or another executor is using it.
+
+    Give each executor its own directory. If the journal is damaged, check the disk and move the file away. Without its
+    journal, the executor may repeat actions whose receipts never reached the cluster. A repeated action has the same
+    idempotency key as the first attempt.
+    """
+
+
+class BackupError(OperatorError, reason="BACKUP_REFUSED"):
+    """A backup could not be created or restored, or archives could not be copied. No data was lost.
+
+    Common causes are a target file that already exists, a full disk, a truncated or modified backup, and a node
+    directory that still has a database. Fix the cause that the message names, or use another backup.
+    """
+
+
+class ServiceError(OperatorError, reason="SERVICE_FAILED"):
+    """systemd could not enable or start a service.
+
+    The message ends with the service's log. Correct the cause, and repeat the command. The same token works again on a
+    host that has already joined with it.
+    """
+
+
+class RecoveryError(OperatorError, reason="RECOVERY_REFUSED"):
+    """A successor cluster could not be prepared from the given sources, and nothing was changed.
+
+    A source is missing or belongs to another cluster, the sources are incomplete, or the output already exists.
+    Correct or omit the source that the message names.
+    """
 
 
 class IssuerError(OperatorError, reason="ISSUER_STATE"):
@@ -76,4 +127,11 @@ class JoinConflictError(EnrollmentError, reason="JOIN_CONFLICT"):
     """The name, key or address of the joining host conflicts with another voter or executor.
 
     Correct the value that the message names, and repeat the command with the same token.
+    """
+
+
+class PolicyCopyEditedError(OperatorError, reason="POLICY_COPY_EDITED"):
+    """A node's own copy of the policy file was edited, and installing the cluster's policy would overwrite the edit.
+
+    Move the edit to the cluster's policy file, and then run `acp policy reload --force`.
     """
