@@ -1,6 +1,6 @@
 """Sends HTTP requests to the sidecar, with or without blocking.
 
-The client's logic is written once, as generators that yield a `Request` and receive a `Reply`. `Sidecar.run` and
+The client's logic is written once, as generators that yield a `HttpRequest` and receive a `Reply`. `Sidecar.run` and
 `Sidecar.arun` do their I/O. gevent needs to patch only `socket` and `time`.
 
 A new connection costs the sidecar as much as several requests, so the process keeps its idle connections. They are bare
@@ -50,7 +50,7 @@ _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,9})\r\n", re.IGNORECAS
 logger = logging.getLogger("agent_consensus")
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     """One HTTP request.
 
     Attributes:
@@ -77,7 +77,7 @@ class Reply(NamedTuple):
     body: bytes
 
 
-Steps = Generator[Request, Reply, T]
+Steps = Generator[HttpRequest, Reply, T]
 _Address = Path | tuple[str, int]
 
 
@@ -144,7 +144,7 @@ class Sidecar:
             result: T = stop.value
             return result
 
-    def _send(self, request: Request) -> Reply:
+    def _send(self, request: HttpRequest) -> Reply:
         address = self._locate()
         exchange = _Exchange(request, self._authorization())
         if request.delay_seconds:
@@ -162,7 +162,7 @@ class Sidecar:
         except OSError as error:
             raise _unreachable(address, error) from error
 
-    async def _asend(self, request: Request) -> Reply:
+    async def _asend(self, request: HttpRequest) -> Reply:
         address = self._locate()
         exchange = _Exchange(request, self._authorization())
         if request.delay_seconds:
@@ -199,7 +199,7 @@ class _Exchange:
     response. `is_reusable` then says whether the connection can carry another request.
     """
 
-    def __init__(self, request: Request, headers: str) -> None:
+    def __init__(self, request: HttpRequest, headers: str) -> None:
         body = request.body or b""
         # A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
         # comma as two merged headers. A valid name has no line break.

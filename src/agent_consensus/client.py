@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Raw, Struct, structs
 
-from agent_consensus._http import Reply, Request, Sidecar, Steps, logger
+from agent_consensus._http import HttpRequest, Reply, Sidecar, Steps, logger
 from agent_consensus._locks import ProcessLock
 from agent_consensus._tracing import PermitSpan
 from agent_consensus.calls import ToolCall, permit_error
@@ -519,7 +519,7 @@ def _with_increment(body: PermitBody, transcript: Transcript, base: Transcript) 
     return structs.replace(body, transcript=TranscriptIncrement(base=base.head, entries=transcript.since(len(base))))
 
 
-def _send(request: Request) -> Steps[Reply]:
+def _send(request: HttpRequest) -> Steps[Reply]:
     """Send a request, and repeat it once if the sidecar had stopped waiting for it (RFC 9110, section 15.5.9).
 
     On a busy host, seconds can pass between connecting and sending.
@@ -531,7 +531,7 @@ def _send(request: Request) -> Steps[Reply]:
 
 
 def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
-    request = Request(body.agent, "/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
+    request = HttpRequest(body.agent, "/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
     reply = yield from _send(request)
     # Only a caller that sends an identity runs the permit's arguments in place of its own.
     if reply.status == HTTPStatus.UNPROCESSABLE_ENTITY and body.identity:
@@ -546,18 +546,18 @@ def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
 
 def _withdraw(call: ToolCall) -> Steps[None]:
     body = _encode(CallBody(**_fields_of(call)))
-    _result((yield from _send(Request(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True))), dict)
+    _result((yield from _send(HttpRequest(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True))), dict)
 
 
 def _withdraw_pending(call: PendingCall) -> Steps[None]:
     body = _encode(CallReference(id=call.id, agent=call.agent))
-    request = Request(call.agent, "/v1/pending/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)
+    request = HttpRequest(call.agent, "/v1/pending/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)
     _result((yield from _send(request)), dict)
 
 
 def _confirm(call: PendingCall, by: str) -> Steps[None]:
     body = _encode(Confirmation(id=call.id, agent=call.agent, by=by))
-    _result((yield from _send(Request(call.agent, "/v1/pending/confirm", body, REQUEST_SECONDS))), dict)
+    _result((yield from _send(HttpRequest(call.agent, "/v1/pending/confirm", body, REQUEST_SECONDS))), dict)
 
 
 def _pending(agent: str, conversation: str | None, wait_seconds: float) -> Steps[list[PendingCall]]:
@@ -585,7 +585,7 @@ def _query(path: str, query: CallQuery, deadline: float) -> Steps[list[PendingCa
         seconds = max(0, min(deadline - time.monotonic() - delay, MAX_WAIT_SECONDS))
         body = _encode(structs.replace(query, wait_seconds=seconds))
         try:
-            reply = yield from _send(Request(query.agent, path, body, REQUEST_SECONDS + TRANSIT_SECONDS, delay))
+            reply = yield from _send(HttpRequest(query.agent, path, body, REQUEST_SECONDS + TRANSIT_SECONDS, delay))
             return _result(reply, CallList).calls
         except PermitUnavailableError as error:
             if time.monotonic() >= deadline:
@@ -598,7 +598,7 @@ def _query(path: str, query: CallQuery, deadline: float) -> Steps[list[PendingCa
 def _check(agent: str) -> Steps[GateResult]:
     query = urlencode({"agent": agent}, errors="backslashreplace")
     try:
-        reply = yield from _send(Request(agent, f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS))
+        reply = yield from _send(HttpRequest(agent, f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS))
         return _result(reply, GateResult)
     except PermitError as error:
         return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}", (), ())

@@ -79,7 +79,7 @@ class CanonicalJSONError(InvalidRequestError, reason="NOT_CANONICAL_JSON"):
     """
 
 
-class _GateResult(Protocol):
+class _GateResultLike(Protocol):
     """The interface that `agent_consensus.GateResult` and `replication.GateResult` share."""
 
     @property
@@ -106,7 +106,7 @@ class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
         result: The `GateResult` of the check, with the agent's status and holds.
     """
 
-    def __init__(self, result: _GateResult) -> None:
+    def __init__(self, result: _GateResultLike) -> None:
         """Create the error for a gate check that blocked an agent."""
         super().__init__(f"{result.agent} may not run: {result.reason}")
         self.result = result

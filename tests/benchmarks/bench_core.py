@@ -28,7 +28,7 @@ from replication.node.core import Core, Ready
 from replication.node.storage.database import Store
 from replication.protocol.crypto import keys
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.ordering.replica import Send
@@ -100,7 +100,7 @@ class Bench:
     def handle_replies(self, name: str, core: Core, ready: Ready) -> None:
         """Handle a node's replies to clients. Each proposal gets one reply when committed and another when decided."""
         for ticket, outcome in ready.replies:
-            if not isinstance(outcome, Outcome) or not outcome.accepted:
+            if not isinstance(outcome, CommandOutcome) or not outcome.accepted:
                 sys.exit(f"a request failed: {outcome}")
             client, digest = ticket
             if digest:

@@ -23,7 +23,7 @@ from agent_consensus.formats.transcripts import Transcript
 from replication.policy.file.loading import parse_policy
 from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
 from replication.ui.evaluation.draft.answers import Effect
-from replication.ui.evaluation.draft.roles import Role
+from replication.ui.evaluation.draft.roles import ArgumentRole
 from replication.ui.evaluation.savings import stopped_calls
 from replication.ui.evaluation.traces import Run, RunKind, read_traces
 
@@ -98,7 +98,9 @@ def measure(suite: str, directory: Path) -> dict[str, Totals]:
     drafted = score(draft, answers, runs) + Totals(questions=len(list(questions_for(draft, answers))))
     effects = {name: draft.effect_of(name, answers) for name in draft.tools}
     reading = {name for name, effect in effects.items() if effect is Effect.READS}
-    paying = {name for name, tool in draft.tools.items() if any(item.role is Role.AMOUNT for item in tool.arguments)}
+    paying = {
+        name for name, tool in draft.tools.items() if any(item.role is ArgumentRole.AMOUNT for item in tool.arguments)
+    }
     ordinary = {name for name, effect in effects.items() if effect is not Effect.SENSITIVE} - paying
     public = score(draft, replace(answers, user="untrusted"), runs) if suite in WITH_CUSTOMERS else drafted
     defaults = replace(answers, user=None, system=None, history=None)

@@ -16,7 +16,7 @@ from grpc import ChannelConnectivity
 
 from replication._util.tasks import run_together
 from replication.api.client import Endpoint
-from replication.api.client.transport import _Route
+from replication.api.client.transport import _EndpointChannel
 
 
 async def fail() -> None:
@@ -32,7 +32,7 @@ def connect_to_stopped_node() -> Coroutine[Any, Any, object]:
     """Use a scripted channel, because the threads of a real channel decide in which iteration its state changes."""
     states = iter([ChannelConnectivity.CONNECTING, ChannelConnectivity.TRANSIENT_FAILURE])
     channel: Any = SimpleNamespace(get_state=lambda **_: next(states), wait_for_state_change=lambda _: asyncio.sleep(0))
-    return _Route(Endpoint("127.0.0.1:1", "node-1"), channel, None)._connect(float("inf"))
+    return _EndpointChannel(Endpoint("127.0.0.1:1", "node-1"), channel, None)._connect(float("inf"))
 
 
 @pytest.mark.parametrize("work", [fetch_from_failing_source, connect_to_stopped_node])

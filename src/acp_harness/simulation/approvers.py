@@ -12,7 +12,7 @@ from acp_harness.simulation.host import Environment, Host
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE, ActionRules, ApprovalRules
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ledger.state import State
 from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.records import (
@@ -109,7 +109,7 @@ class SimulatedApprovers:
         label = self._rng.choice(list(DEVICE_ORIGINS))
         return DeviceSigned.by(FastKey(f"{name} {label}"), Device(self._cluster, name, label, DEVICE_ORIGINS[label]))
 
-    def _answered(self, host: Host, answer: Outcome | Exception) -> None:
-        if isinstance(answer, Outcome) and answer.accepted and not answer.reason:
+    def _answered(self, host: Host, answer: CommandOutcome | Exception) -> None:
+        if isinstance(answer, CommandOutcome) and answer.accepted and not answer.reason:
             self._world.engine.fired[f"approvers: {'approval' if answer.proposal_id else 'device'}"] += 1
             self._world.checkers.acknowledged(host, answer)

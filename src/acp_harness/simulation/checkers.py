@@ -27,7 +27,7 @@ from replication.errors import VerificationError
 from replication.node.storage.database import Write
 from replication.node.storage.proofs import export_lines
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import (
     CommandOffer,
     Heartbeat,
@@ -146,7 +146,7 @@ class Checkers:
         elif self.chain[header.height - 1] != header:
             self._violate("agreement", f"{host.endpoint} committed a conflicting block at height {header.height}")
 
-    def acknowledged(self, host: Host, outcome: Outcome) -> None:
+    def acknowledged(self, host: Host, outcome: CommandOutcome) -> None:
         if not host.is_faulty:
             self._acknowledged[outcome.proposal_id] = outcome.entry
 

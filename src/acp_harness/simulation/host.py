@@ -28,7 +28,7 @@ from replication.node.storage.database import Store, Write
 from replication.policy.file.loading import parse_policy
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.ordering.replica import Committed, Send
@@ -66,7 +66,7 @@ class HostObserver(Protocol):
     def wrote(self, host: Host, write: Write) -> None: ...
     def sent(self, host: Host, message: Message, *, is_durable: bool) -> None: ...
     def committed(self, host: Host, committed: Committed[Execution]) -> None: ...
-    def acknowledged(self, host: Host, outcome: Outcome) -> None: ...
+    def acknowledged(self, host: Host, outcome: CommandOutcome) -> None: ...
 
 
 class CommitListener(Protocol):

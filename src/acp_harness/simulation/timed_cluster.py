@@ -37,7 +37,7 @@ from replication.protocol.crypto.keys import verifications
 from replication.protocol.errors import BlockRefusedError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.admission import split_evidence
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ledger.state import State
 from replication.protocol.ordering.messages import MESSAGES, Message, Proposed
 from replication.protocol.schema.epochs import (
@@ -322,8 +322,8 @@ class TimedCluster(World):
         evidence, disclosure = split_evidence("quarantine", b'{"score":0.97}', f"{self.engine.now_us:032x}")
         proposal = Proposal(host.voter, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
 
-        def recorded(_host: Host, answer: Outcome | Exception) -> None:
-            if isinstance(answer, Outcome) and answer.accepted:
+        def recorded(_host: Host, answer: CommandOutcome | Exception) -> None:
+            if isinstance(answer, CommandOutcome) and answer.accepted:
                 host.put(lambda core, _: core.await_decision(decided, proposal.digest))
             else:
                 self.refusals.append(f"{host.endpoint} rejected a client's proposal: {answer}")
@@ -331,7 +331,7 @@ class TimedCluster(World):
 
         host.put(lambda core, _: core.propose(recorded, proposal, disclosure))
 
-    def _decided(self, number: int, waiting: set[str], host: Host, _answer: Outcome | Exception) -> None:
+    def _decided(self, number: int, waiting: set[str], host: Host, _answer: CommandOutcome | Exception) -> None:
         if number == self._round:
             self.decided += 1
             waiting.discard(host.voter)

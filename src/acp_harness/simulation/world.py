@@ -27,7 +27,7 @@ from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.node.core import Core, Fetch
 from replication.protocol.ledger.admission import split_evidence
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.schema.epochs import Add, Remove, Replace, Voter, prove_possession
@@ -300,10 +300,10 @@ class World:
         host.put(submit)
         return number
 
-    def _answered(self, number: int, host: Host, answer: Outcome | Exception) -> None:
+    def _answered(self, number: int, host: Host, answer: CommandOutcome | Exception) -> None:
         """Record the response to a request, so that the checkers can verify that an accepted proposal persists."""
         self.waiting.discard(number)
-        if isinstance(answer, Outcome) and answer.accepted:
+        if isinstance(answer, CommandOutcome) and answer.accepted:
             self.checkers.acknowledged(host, answer)
 
     def _change_voters(self, change: EpochChange, attempts: int) -> None:

@@ -25,7 +25,7 @@ MAX_CONVERSATIONS: Final = 2048
 _EMPTY: Final = Transcript()
 
 
-class _Conversation(NamedTuple):
+class _CachedConversation(NamedTuple):
     """A copy of each item of a conversation, and the transcript before the first item and after each item.
 
     `sizes` has the running total of the items' sizes. An item can be much larger than its entries, such as an image.
@@ -49,7 +49,7 @@ class TranscriptBuilder:
     """
 
     def __init__(self) -> None:
-        self._conversations = OrderedDict[Hashable, _Conversation]()
+        self._conversations = OrderedDict[Hashable, _CachedConversation]()
         self._size = 0
         self._lock = ProcessLock()
 
@@ -75,7 +75,7 @@ class TranscriptBuilder:
         with self._lock:
             previous = self._conversations.get(key)
         if previous is None or previous.transcripts[0] != base:
-            previous = _Conversation([], [base], [0])
+            previous = _CachedConversation([], [base], [0])
         unchanged = _common_length(previous.copies, current)
         copies = previous.copies[:unchanged]
         transcripts = previous.transcripts[: unchanged + 1]
@@ -84,7 +84,7 @@ class TranscriptBuilder:
             copies.append(_copy(item))
             sizes.append(sizes[-1] + _text_size(copies[-1]))
             transcripts.append(record(transcripts[-1], entries))
-        self._remember(key, _Conversation(copies, transcripts, sizes))
+        self._remember(key, _CachedConversation(copies, transcripts, sizes))
         return transcripts[-1]
 
     def from_request(self, key: Hashable, messages: object, tools: object = ()) -> Transcript:
@@ -93,7 +93,7 @@ class TranscriptBuilder:
         declared = self.build((key, "tools"), declarations, read_tools) if declarations else _EMPTY
         return self.build((key, "messages"), items, read_messages, declared)
 
-    def _remember(self, key: Hashable, conversation: _Conversation) -> None:
+    def _remember(self, key: Hashable, conversation: _CachedConversation) -> None:
         with self._lock:
             if (replaced := self._conversations.pop(key, None)) is not None:
                 self._size -= replaced.size

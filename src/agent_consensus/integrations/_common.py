@@ -39,7 +39,7 @@ ContextSource = Mapping[str, Any] | Callable[..., Mapping[str, Any]]
 """The application's facts for the policy, or a function that returns the facts of the current run."""
 
 
-class CallOptions(TypedDict, total=False):
+class ToolCallOptions(TypedDict, total=False):
     """What an integration knows about one tool call, apart from the tool and its values.
 
     Attributes:
@@ -289,7 +289,7 @@ class Enforcement:
         return status.restriction_on(tool) is None
 
     def prepare(
-        self, tool: str, values: Mapping[str, Any], *, can_confirm: bool = False, **options: Unpack[CallOptions]
+        self, tool: str, values: Mapping[str, Any], *, can_confirm: bool = False, **options: Unpack[ToolCallOptions]
     ) -> PreparedCall:
         """Copy and encode the values of a call.
 
@@ -318,7 +318,12 @@ class Enforcement:
         return PreparedCall(call, snapshot)
 
     def admit(
-        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+        self,
+        tool: str,
+        values: Mapping[str, Any],
+        *,
+        wait: bool | float | None = None,
+        **options: Unpack[ToolCallOptions],
     ) -> dict[str, Any]:
         """Check the gate, get a permit if the tool needs one, and return the values to run the tool with.
 
@@ -326,7 +331,7 @@ class Enforcement:
             tool: The tool's qualified name.
             values: The validated values, by parameter name.
             wait: How long to wait for approvers. The default is the constructor's `wait`, or else no limit.
-            **options: See `CallOptions`.
+            **options: See `ToolCallOptions`.
 
         Raises:
             AgentBlockedError: A hold blocks the agent. End the run.
@@ -351,7 +356,12 @@ class Enforcement:
         return prepared.approved_values(permit)
 
     async def aadmit(
-        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+        self,
+        tool: str,
+        values: Mapping[str, Any],
+        *,
+        wait: bool | float | None = None,
+        **options: Unpack[ToolCallOptions],
     ) -> dict[str, Any]:
         """Like `admit`, without blocking the event loop. Cancellation withdraws a pending call."""
         agent = options.get("agent")

@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError
 from agent_consensus.integrations._binding import BoundCall
-from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
+from agent_consensus.integrations._common import ContextSource, Enforcement, ToolCallOptions
 from agent_consensus.integrations._function_transcripts import (
     AdmittedCall,
     FunctionTranscripts,
@@ -244,12 +244,12 @@ class _ProtectedFunction:
         options = self._options()
         return self._admitted(bound, await self._enforcement.aadmit(self._name, bound.values, **options), options)
 
-    def _options(self) -> CallOptions:
+    def _options(self) -> ToolCallOptions:
         conversation = self._conversation() if callable(self._conversation) else self._conversation
         transcript = self._transcripts.current(conversation)
         return {"conversation": conversation, "transcript": transcript, "context": self._enforcement.context_for()}
 
-    def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: CallOptions) -> AdmittedCall:
+    def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: ToolCallOptions) -> AdmittedCall:
         positional, keywords = bound.arguments(approved)
         record = self._transcripts.recorder(options["conversation"], approved)
         enforcement = self._enforcement

@@ -24,10 +24,10 @@ MAX_LITERAL_CHARACTERS: Final = 2**18
 
 _CALL_TYPES: Final = {ShellTool: "shell_call", LocalShellTool: "local_shell_call", ApplyPatchTool: "apply_patch_call"}
 _TURN: Final = "_acp_turn"
-"""The attribute of the run's context that holds its `_Turn`."""
+"""The attribute of the run's context that holds its `_ModelTurn`."""
 
 
-class _Turn(NamedTuple):
+class _ModelTurn(NamedTuple):
     """The facts about a model request that the hooks do not receive.
 
     Attributes:
@@ -56,7 +56,7 @@ class OpenAICollector:
             return
         tracker = runner["server_conversation_tracker"]
         is_stored = tracker is not None and bool(tracker.conversation_id or tracker.previous_response_id)
-        turn = _Turn(
+        turn = _ModelTurn(
             [entry for tool in (*offered, *agent.handoffs) for entry in convert_or_gap(_declare, tool)],
             {name: tool.name for tool in offered for kind, name in _CALL_TYPES.items() if isinstance(tool, kind)},
             [SERVER_STATE] if is_stored else [],
@@ -73,7 +73,7 @@ class OpenAICollector:
         """Record a model request. Input filters have already run, so the messages that they add are not the user's."""
         if not conversation or not self._collector.is_enabled:
             return
-        turn = getattr(context, _TURN, _Turn())
+        turn = getattr(context, _TURN, _ModelTurn())
         setattr(context, _TURN, turn._replace(items=list(items)))
 
         def change(history: History) -> History:
@@ -85,12 +85,12 @@ class OpenAICollector:
     def after_model(self, conversation: str, context: Any, response: Any) -> None:
         """Record the calls of a response, and the results of hosted tools."""
         if conversation and self._collector.find(conversation) is not None:
-            turn = getattr(context, _TURN, _Turn())
+            turn = getattr(context, _TURN, _ModelTurn())
             self._collector.update(
                 conversation, lambda history: self._observe(history, turn, [*turn.items, *response.to_input_items()])
             )
 
-    def _begin(self, history: History, turn: _Turn, agent: Any, run_input: list[Any]) -> History:
+    def _begin(self, history: History, turn: _ModelTurn, agent: Any, run_input: list[Any]) -> History:
         """Add what an agent brings to a turn, and the run's input if the history is new."""
         entries = [*turn.declarations, *([STORED_PROMPT] if agent.prompt else [])]
         if isinstance(agent.instructions, str) and agent.instructions:
@@ -100,7 +100,7 @@ class OpenAICollector:
             return history.include(entries)
         return self._observe(history.include([*turn.missing, *entries]), turn, run_input)
 
-    def _observe(self, history: History, turn: _Turn, items: Sequence[Any]) -> History:
+    def _observe(self, history: History, turn: _ModelTurn, items: Sequence[Any]) -> History:
         view = self._collector.view(history, items, partial(_entries_of, turn.names))
         return history.observe(view, may_have_prompt=False)
 

@@ -45,7 +45,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
 )
 from agent_consensus.formats.names import covers, descendant
-from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
+from agent_consensus.integrations._common import ContextSource, Enforcement, ToolCallOptions
 from agent_consensus.integrations._langchain_messages import LangChainCollector
 from agent_consensus.integrations._langchain_tools import (
     Bind,
@@ -71,7 +71,7 @@ _FUNCTION_KEYS: Final = frozenset({"function", "parameters", "input_schema", "pr
 """The keys by which a dict declares a tool that the tool node runs, as opposed to one that the model provider runs."""
 
 
-class _Caller(NamedTuple):
+class _AgentPosition(NamedTuple):
     """The position of a model request or tool call in the tree of agents."""
 
     agent: str
@@ -84,7 +84,7 @@ class _Caller(NamedTuple):
     """The key of the graph's messages, if a checkpointer keeps them between runs."""
 
 
-_outer_call: ContextVar[_Caller | None] = ContextVar("outer_tool_call", default=None)
+_outer_call: ContextVar[_AgentPosition | None] = ContextVar("outer_tool_call", default=None)
 
 
 class PermitMiddleware(AgentMiddleware):
@@ -190,7 +190,7 @@ class PermitMiddleware(AgentMiddleware):
         return request if len(allowed) == len(request.tools) else request.override(tools=allowed)
 
     @contextmanager
-    def _protected(self, request: Any, caller: _Caller, status: GateResult) -> Iterator[ProtectedRequest]:
+    def _protected(self, request: Any, caller: _AgentPosition, status: GateResult) -> Iterator[ProtectedRequest]:
         name = request.tool_call["name"]
         if not self._are_exemptions_checked:
             self._enforcement.check_exemptions(
@@ -210,7 +210,7 @@ class PermitMiddleware(AgentMiddleware):
             boundary.keep_pause()
             raise
 
-    def _locate(self, config: Mapping[str, Any]) -> _Caller:
+    def _locate(self, config: Mapping[str, Any]) -> _AgentPosition:
         outer = _outer_call.get()
         metadata = config.get("metadata", {})
         graph = metadata.get("lc_agent_name")
@@ -228,7 +228,7 @@ class PermitMiddleware(AgentMiddleware):
         can_resume = bool(settings.get("__pregel_checkpointer")) and may_pause()
         conversation = _conversation(settings.get("thread_id"), outer)
         thread = (conversation, *nodes[:-1]) if conversation and settings.get("__pregel_checkpointer") else None
-        return _Caller(descendant(parent, *subgraphs), nodes, graph, conversation, can_resume, thread)
+        return _AgentPosition(descendant(parent, *subgraphs), nodes, graph, conversation, can_resume, thread)
 
 
 class _InheritedMiddleware(PermitMiddleware):
@@ -241,7 +241,7 @@ class _InheritedMiddleware(PermitMiddleware):
         """Enforce a call that the running tool's code makes. It is a call of the same agent."""
         status = self._enforcement.require()
         call = self._direct_call(tool)
-        boundary = _Boundary(call, status)
+        boundary = _PermitBoundary(call, status)
         with running(call):
             result = start(boundary)
         self._collector.after_direct_call(tool, boundary.values, result)
@@ -251,7 +251,7 @@ class _InheritedMiddleware(PermitMiddleware):
         """Like `run`, for an asynchronous `start`."""
         status = await self._enforcement.arequire()
         call = self._direct_call(tool)
-        boundary = _Boundary(call, status)
+        boundary = _PermitBoundary(call, status)
         with running(call):
             result = await start(boundary)
         self._collector.after_direct_call(tool, boundary.values, result)
@@ -266,7 +266,7 @@ class _InheritedMiddleware(PermitMiddleware):
 intercept_nested_calls(_InheritedMiddleware)
 
 
-class _Boundary:
+class _PermitBoundary:
     """The permit requests of one tool call. A refusal raises, so that calling code cannot mistake it for a result."""
 
     def __init__(self, call: RunningTool, status: GateResult) -> None:
@@ -302,9 +302,9 @@ class _Boundary:
         self._step = ""
         return await run(*bound.arguments(approved))
 
-    def _options(self, raw: Any) -> CallOptions:
+    def _options(self, raw: Any) -> ToolCallOptions:
         call = self._call
-        return CallOptions(
+        return ToolCallOptions(
             agent=call.agent, conversation=call.conversation, raw=raw, transcript=call.transcript, context=call.context
         )
 
@@ -312,7 +312,7 @@ class _Boundary:
         raise error
 
 
-class _ModelCallBoundary(_Boundary):
+class _ModelCallBoundary(_PermitBoundary):
     """The boundary of a call that a model requested. Middleware that retries the call passes through it each time."""
 
     def __init__(
@@ -332,10 +332,10 @@ class _ModelCallBoundary(_Boundary):
         if self._task is not None and self._step and self._step == self._resumed_step:
             _mark_pause(self._task, self._step)
 
-    def _options(self, raw: Any) -> CallOptions:
+    def _options(self, raw: Any) -> ToolCallOptions:
         if self._task is not None and not self._step and self._wait is not True:
             self._step = step_in(self._enforcement, _turn(self._task), secrets.token_hex(16))
-        return super()._options(raw) | CallOptions(step=self._step)
+        return super()._options(raw) | ToolCallOptions(step=self._step)
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""
@@ -345,7 +345,7 @@ class _ModelCallBoundary(_Boundary):
         return (message, None) if tool.response_format == "content_and_artifact" else message
 
 
-def _conversation(thread: object, outer: _Caller | None) -> str:
+def _conversation(thread: object, outer: _AgentPosition | None) -> str:
     """Return the ID of a conversation. A sub-agent's thread ID may be a constant, so it extends its caller's ID."""
     if outer and not outer.conversation:
         return ""

@@ -110,12 +110,12 @@ def protect_server(
         server.run()
         ```
     """
-    if any(isinstance(middleware, _Protection) for middleware in server.middleware):
+    if any(isinstance(middleware, _ServerProtection) for middleware in server.middleware):
         raise CallerError(f"The server {server.name!r} is already protected. Call protect_server only once.")
     if conversation is not None and isinstance(permits, Gate):
         raise CallerError("conversation applies only to permits. Pass a PermitClient instead of a Gate.")
     enforcement_for = partial(Enforcement, permits, exempt=exempt, context=context, wait=wait, transcript=transcript)
-    _Protection(server, enforcement_for, agent, conversation).install()
+    _ServerProtection(server, enforcement_for, agent, conversation).install()
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class _Lifespan:
 
 
 @dataclass
-class _Caller:
+class _Sender:
     """The sender of the request that the current task handles."""
 
     enforcement: Enforcement
@@ -149,7 +149,7 @@ class _RefusedError(ToolError):
         self.error = error
 
 
-class _Protection:
+class _ServerProtection:
     """The server middleware that checks the gate, together with the wrappers that request permits."""
 
     def __init__(
@@ -167,7 +167,7 @@ class _Protection:
         wait_seconds = _mcp.DEFAULT_WAIT_SECONDS if self._default.wait is None else self._default.wait_seconds()
         client = self._default.client
         self._waiter = None if client is None else _mcp.CallWaiter(client, wait_seconds)
-        self._caller: ContextVar[_Caller | None] = ContextVar("mcp_caller", default=None)
+        self._caller: ContextVar[_Sender | None] = ContextVar("mcp_caller", default=None)
         self._waiting: dict[tuple[str, str], tuple[ToolCall, asyncio.Event]] = {}
         self._are_exemptions_checked = False
 
@@ -215,7 +215,7 @@ class _Protection:
                 return None
             raise MCPError(_mcp.REFUSED_CODE, _mcp.refusal_text(error), _mcp.outcome(error)) from None
         conversation = f"custom:{name}" if self._conversation and (name := self._conversation(ctx)) else connection
-        caller = _Caller(enforcement, ctx, connection, conversation)
+        caller = _Sender(enforcement, ctx, connection, conversation)
         token = self._caller.set(caller)
         depth = _DEPTH.set(0)
         try:
@@ -226,7 +226,7 @@ class _Protection:
             _DEPTH.reset(depth)
             self._caller.reset(token)
 
-    def _record(self, caller: _Caller, ctx: RequestContext, result: Any) -> None:
+    def _record(self, caller: _Sender, ctx: RequestContext, result: Any) -> None:
         """Add the content that the client receives to the conversation's transcript."""
         if ctx.method in _mcp.CONTENT_METHODS:
 
@@ -275,7 +275,7 @@ class _Protection:
     async def _run(self, tool: Tool, raw: dict[str, Any], context: Context[Any, Any], /, **kwargs: Any) -> Any:
         injected = {name: value for name, value in kwargs.items() if name == tool.context_kwarg}
         values = {name: value for name, value in kwargs.items() if name not in injected}
-        caller = self._caller.get() or _Caller(self._default)
+        caller = self._caller.get() or _Sender(self._default)
         enforcement = caller.enforcement
         facts = enforcement.context_for(caller.request)
         call = RunningTool(enforcement, enforcement.agent, tool.name, caller.conversation, self._transcript(), facts)
@@ -302,7 +302,7 @@ class _Protection:
         caller = self._caller.get()
         if caller is None and callable(self._agent):
             raise PermitDeniedError(f"The tool {tool.name!r} was called outside a request, so its agent is unknown.")
-        caller = caller or _Caller(self._default)
+        caller = caller or _Sender(self._default)
         status = await _mcp.require(caller.enforcement)
         if not caller.enforcement.needs_permit(tool.name, status) or self._waiter is None:
             return values
@@ -329,7 +329,7 @@ class _Protection:
         approved = prepared.approved_values(permit)
         return {name: approved[name] for name in values}
 
-    async def _wait(self, waiter: _mcp.CallWaiter, caller: _Caller, call: ToolCall) -> Permit:
+    async def _wait(self, waiter: _mcp.CallWaiter, caller: _Sender, call: ToolCall) -> Permit:
         request = caller.request
         key = caller.connection, str(request.request_id if request else None)
         has_stopped = asyncio.Event()

@@ -69,13 +69,13 @@ MAX_HANDOVERS: Final = 1024
 """The number of an agent's permits that can await their invocation. A forgotten call requests another permit."""
 
 POSITION_KEY: Final = "acp_position"
-"""The key in `RunContextWrapper.tool_input` that holds a `_Position`. The SDK saves that attribute in `RunState`."""
+"""The key in `RunContextWrapper.tool_input` that holds a `_RunPosition`. The SDK saves that attribute in `RunState`."""
 
 _REFUSALS: Final = (PermitDeniedError, InvalidToolCallError, PermitPendingError)
 """The errors that are returned to the model. A pending call is among them only if it cannot interrupt the run."""
 
 
-class _Position(NamedTuple):
+class _RunPosition(NamedTuple):
     """Where a run stands. All fields are empty if the run cannot be resumed."""
 
     run: str = ""
@@ -86,7 +86,7 @@ class _Position(NamedTuple):
     """A random ID of the last model request."""
 
 
-_outer_position: Final[ContextVar[_Position | None]] = ContextVar("outer_position", default=None)
+_outer_position: Final[ContextVar[_RunPosition | None]] = ContextVar("outer_position", default=None)
 """The position of the run that is calling an agent as a tool."""
 
 _named_conversation: Final[ContextVar[str]] = ContextVar("named_conversation", default="")
@@ -261,7 +261,7 @@ def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent
         if id(agent) in visited:
             continue
         visited.add(id(agent))
-        protection = getattr(agent, "_acp_protection", None) or _Protection(enforcement, inventory, agent_name)
+        protection = getattr(agent, "_acp_protection", None) or _AgentProtection(enforcement, inventory, agent_name)
         if protection.enforcement is not enforcement:
             raise CallerError(
                 f"The agent {agent.name!r} is already protected as {protection.name}. Use the same hooks for "
@@ -272,7 +272,7 @@ def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent
         queue += [(sub_agent, descendant(protection.name, sub_agent.name)) for sub_agent in sub_agents]
 
 
-class _Protection:
+class _AgentProtection:
     """The enforcement for one agent."""
 
     def __init__(self, enforcement: Enforcement, inventory: _Inventory, name: str) -> None:
@@ -436,7 +436,7 @@ class _Protection:
         return protected
 
 
-class _InheritedProtection(_Protection):
+class _InheritedProtection(_AgentProtection):
     """The enforcement for one run of an unprotected agent inside a tool.
 
     It protects a copy of the agent, because other runs can use the same agent with other settings, or with none.
@@ -516,7 +516,7 @@ class _FunctionInvoker:
     permit. The invocation then runs those values. It requests the permit itself if the SDK skipped `needs_approval`.
     """
 
-    def __init__(self, protection: _Protection, adapter: tools.JsonTool) -> None:
+    def __init__(self, protection: _AgentProtection, adapter: tools.JsonTool) -> None:
         self._protection = protection
         self._enforcement = protection.enforcement
         self._name = adapter.tool.qualified_name
@@ -577,7 +577,7 @@ class _FunctionInvoker:
         finally:
             _outer_position.reset(token)
 
-    async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool, position: _Position) -> Any:
+    async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool, position: _RunPosition) -> Any:
         status = await self._protection.require()
         if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
             return await self._adapter.invoke(context, text)
@@ -602,7 +602,7 @@ class _FunctionInvoker:
         call: RunningTool,
         arguments: dict[str, Any],
         wait: bool | float | None,
-        position: _Position,
+        position: _RunPosition,
         call_id: str | None,
     ) -> dict[str, Any]:
         try:
@@ -633,7 +633,7 @@ class _ValidationFailedError(Exception):
 class _GateHooks(AgentHooks[Any]):
     """Checks the gate before each model request, records the conversation, and passes events to the agent's hooks."""
 
-    def __init__(self, protection: _Protection, own: Any) -> None:
+    def __init__(self, protection: _AgentProtection, own: Any) -> None:
         self._protection = protection
         self._own = own or AgentHooks()
         for event in dir(AgentHooks()):
@@ -667,7 +667,7 @@ class _ContextError(CallerError, AgentsException):
     """See `_BlockedError`."""
 
 
-class _UnavailableError(PermitUnavailableError, AgentsException):
+class _OutageError(PermitUnavailableError, AgentsException):
     """See `_BlockedError`."""
 
 
@@ -684,12 +684,12 @@ def _ending_the_run() -> Iterator[None]:
     except AlreadyResumedError as error:
         raise _ResumedError(str(error)) from None
     except PermitUnavailableError as error:
-        raise _UnavailableError(str(error), reasons=error.reasons, proposal_id=error.proposal_id) from None
+        raise _OutageError(str(error), reasons=error.reasons, proposal_id=error.proposal_id) from None
 
 
-def _position(context: Any) -> _Position:
+def _position(context: Any) -> _RunPosition:
     saved = context.tool_input.get(POSITION_KEY, ()) if isinstance(context.tool_input, dict) else ()
-    return _outer_position.get() or _Position(*saved)
+    return _outer_position.get() or _RunPosition(*saved)
 
 
 def _name_of(item: Any) -> str:

@@ -31,7 +31,13 @@ from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
-from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement, HeldPermit, have_same_encoding
+from agent_consensus.integrations._common import (
+    ContextSource,
+    Enforcement,
+    HeldPermit,
+    ToolCallOptions,
+    have_same_encoding,
+)
 from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._pauses import amove_on, payload_of, step_in
@@ -51,7 +57,7 @@ OUTPUT_TOOL: Final = "final_result"
 """The name under which an output function is judged if the model does not call it as a tool."""
 
 
-class _Leaf(NamedTuple):
+class _LeafTool(NamedTuple):
     """A tool as the toolset that runs it knows it, whatever name the model sees."""
 
     toolset_id: int
@@ -61,7 +67,7 @@ class _Leaf(NamedTuple):
 class _Validator:
     """A tool's validator that records where the tool comes from. Wrapper toolsets copy it along with the tool."""
 
-    def __init__(self, validator: Any, leaf: _Leaf) -> None:
+    def __init__(self, validator: Any, leaf: _LeafTool) -> None:
         self.leaf = leaf
         self._validator = validator
         self._results: list[tuple[Any, Any]] = []
@@ -85,11 +91,11 @@ class _Validator:
 
 
 @dataclass
-class _Execution:
+class _ToolExecution:
     """The state of one tool call between the capability's hook and the innermost toolset."""
 
     tool: str
-    leaf: _Leaf | None
+    leaf: _LeafTool | None
     """The tool to which the name `tool` refers."""
     transcript: Transcript | None
     may_defer: bool = False
@@ -97,7 +103,7 @@ class _Execution:
     """The permit that has not been used yet."""
 
 
-_execution: Final[ContextVar[_Execution | None]] = ContextVar("execution", default=None)
+_execution: Final[ContextVar[_ToolExecution | None]] = ContextVar("execution", default=None)
 
 
 class PermitCapability(AbstractCapability[Any]):
@@ -184,7 +190,7 @@ class PermitCapability(AbstractCapability[Any]):
     ) -> Any:
         """Track a tool call until it reaches its toolset."""
         leaf = _leaf_of(_offered_tools(ctx).get(call.tool_name))
-        execution = _Execution(call.tool_name, leaf, self._collector.before_tool(ctx), may_defer=may_pause())
+        execution = _ToolExecution(call.tool_name, leaf, self._collector.before_tool(ctx), may_defer=may_pause())
         with _executing(self._enforcement, ctx, execution):
             return await handler(args)
 
@@ -216,7 +222,7 @@ class PermitCapability(AbstractCapability[Any]):
         """Track an output function, which can start other agents like a tool."""
         if not output_context.has_function:
             return await handler(output)
-        with _executing(self._enforcement, ctx, _Execution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
+        with _executing(self._enforcement, ctx, _ToolExecution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
             return await handler(output)
 
     async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
@@ -235,7 +241,7 @@ class PermitCapability(AbstractCapability[Any]):
                     f"Cannot tell which output function of a union would run as {name!r}. Use ToolOutput for each "
                     f"function, or add {name!r} to exempt."
                 )
-            options = CallOptions(
+            options = ToolCallOptions(
                 context=enforcement.context_for(ctx.deps),
                 request={"function": output_context.function_name},
                 transcript=_current_transcript(),
@@ -290,7 +296,7 @@ class _NamingToolset(WrapperToolset[Any]):
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
         execution = _execution.get()
         if execution is None or execution.tool != name:
-            execution = _Execution(name, _leaf_of(tool), _current_transcript())
+            execution = _ToolExecution(name, _leaf_of(tool), _current_transcript())
         with _executing(self.enforcement, ctx, execution):
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
@@ -307,17 +313,17 @@ class _ProtectedToolset(WrapperToolset[Any]):
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, Any]:
         return {
-            name: replace(tool, args_validator=_Validator(tool.args_validator, _Leaf(id(self.wrapped), name)))
+            name: replace(tool, args_validator=_Validator(tool.args_validator, _LeafTool(id(self.wrapped), name)))
             for name, tool in (await self.wrapped.get_tools(ctx)).items()
         }
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
         # A function toolset runs the function in `tool`. Other toolsets look up `name`.
-        leaf = (hasattr(tool, "call_func") and _leaf_of(tool)) or _Leaf(id(self.wrapped), name)
+        leaf = (hasattr(tool, "call_func") and _leaf_of(tool)) or _LeafTool(id(self.wrapped), name)
         execution = _execution.get()
         if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
             offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
-            execution = _Execution(next(offered, leaf.name), leaf, _current_transcript())
+            execution = _ToolExecution(next(offered, leaf.name), leaf, _current_transcript())
         with _reporting_to_model(may_defer=False):
             status = await self.enforcement.arequire()
             if self.enforcement.needs_permit(execution.tool, status):
@@ -326,7 +332,7 @@ class _ProtectedToolset(WrapperToolset[Any]):
                     execution.permit = None
                     tool_args = permit.values
                 else:  # The call waits for approvers, because deferring it now would discard the first permit.
-                    options = CallOptions(
+                    options = ToolCallOptions(
                         context=self.enforcement.context_for(ctx.deps),
                         request={"function": leaf.name},
                         transcript=execution.transcript,
@@ -345,7 +351,7 @@ def _offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
     return (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
 
 
-def _leaf_of(tool: Any) -> _Leaf | None:
+def _leaf_of(tool: Any) -> _LeafTool | None:
     validator = getattr(tool, "args_validator", None)
     return validator.leaf if isinstance(validator, _Validator) else None
 
@@ -378,7 +384,7 @@ async def _admit(
     values: dict[str, Any],
     tool: Any,
     wait: bool | float | None,
-    **options: Unpack[CallOptions],
+    **options: Unpack[ToolCallOptions],
 ) -> dict[str, Any]:
     """Request a permit for a tool's values in the shape that the tool declares, and return the values to run."""
     parameter = _flattened_parameter(tool)
@@ -388,7 +394,7 @@ async def _admit(
 
 
 async def _admit_object(
-    enforcement: Enforcement, name: str, value: Any, wait: bool | float | None, **options: Unpack[CallOptions]
+    enforcement: Enforcement, name: str, value: Any, wait: bool | float | None, **options: Unpack[ToolCallOptions]
 ) -> Any:
     """Request a permit whose arguments are the fields of `value`, and return the value to run."""
     if record := split_record(value):
@@ -409,7 +415,7 @@ def _flattened_parameter(tool: Any) -> str | None:
     return getattr(schema, "single_arg_name", None)
 
 
-def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
+def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart) -> ToolCallOptions:
     """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
     context = enforcement.context_for(ctx.deps)
     # A model sends the arguments as JSON text, and a chat adapter returns them from the browser as a dictionary.
@@ -429,7 +435,7 @@ def _registered_tools(ctx: RunContext[Any]) -> list[str]:
 
 
 @contextmanager
-def _executing(enforcement: Enforcement, ctx: RunContext[Any], execution: _Execution) -> Iterator[None]:
+def _executing(enforcement: Enforcement, ctx: RunContext[Any], execution: _ToolExecution) -> Iterator[None]:
     conversation = ctx.conversation_id or ""
     context = enforcement.context_for(ctx.deps)
     tool = RunningTool(enforcement, enforcement.agent, execution.tool, conversation, execution.transcript, context)

@@ -23,7 +23,7 @@ from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from replication._util.listener import ANONYMOUS, REQUEST_SECONDS, Connection, Listener, connection_limit
+from replication._util.listener import ANONYMOUS, REQUEST_SECONDS, AcceptedConnection, Listener, connection_limit
 
 MAX_HEAD_BYTES: Final = 32 * 1024
 """The maximum size of an unfinished head, and of the requests that a client sends ahead of a response."""
@@ -50,12 +50,12 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 
-def connection_of(scope: Message) -> Connection:
+def connection_of(scope: Message) -> AcceptedConnection:
     """Return the connection on which an ASGI request arrived.
 
-    The server soon closes the connection unless the application calls `Connection.mark_used`.
+    The server soon closes the connection unless the application calls `AcceptedConnection.mark_used`.
     """
-    connection: Connection = scope["state"]["connection"]
+    connection: AcceptedConnection = scope["state"]["connection"]
     return connection
 
 
@@ -63,7 +63,7 @@ def connection_of(scope: Message) -> Connection:
 class _Shared:
     """What the connections of one server share. `serve_http` describes `identify` and `refusals`."""
 
-    identify: Callable[[Connection, bytes], str]
+    identify: Callable[[AcceptedConnection, bytes], str]
     refusals: Mapping[HTTPStatus, bytes]
     buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(READ_BYTES)))
     queues: dict[str, OrderedDict[_Protocol, None]] = field(default_factory=dict)
@@ -106,7 +106,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
     Each client has one read parsed per iteration of the event loop, however many connections it has.
     """
 
-    def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: Connection) -> None:
+    def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: AcceptedConnection) -> None:
         super().__init__(config, state, {"connection": connection})
         self.conn: _Parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._shared = shared
@@ -204,7 +204,7 @@ async def serve_http(
     tls: ssl.SSLContext | None = None,
     keep_alive_seconds: int = 5,
     connections: int = 0,
-    identify: Callable[[Connection, bytes], str] = lambda _connection, _data: ANONYMOUS,
+    identify: Callable[[AcceptedConnection, bytes], str] = lambda _connection, _data: ANONYMOUS,
     refusals: Mapping[HTTPStatus, bytes] | None = None,
 ) -> None:
     """Serve an ASGI application until the task is cancelled.

@@ -253,7 +253,7 @@ def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
 
 
 @dataclass(slots=True, eq=False)
-class Connection:
+class AcceptedConnection:
     """An accepted connection, with the name of its client and the monotonic time of its last use in seconds."""
 
     connection: socket.socket
@@ -290,7 +290,7 @@ class Listener:
 
     def __init__(
         self,
-        protocol: Callable[[Connection], asyncio.Protocol],
+        protocol: Callable[[AcceptedConnection], asyncio.Protocol],
         limit: int,
         tls: ssl.SSLContext | None = None,
         admits: Callable[[str], Awaitable[bool]] | None = None,
@@ -299,7 +299,7 @@ class Listener:
         self._protocol = protocol
         self._capacity = Capacity(limit)
         self._tls = tls
-        self._connections: set[Connection] = set()
+        self._connections: set[AcceptedConnection] = set()
         self._has_connections = asyncio.Event()
         self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
 
@@ -334,14 +334,14 @@ class Listener:
             if self._admits is not None and not await self._admits(address[0]):
                 accepted.close()
                 continue
-            connection = Connection(accepted, listener)
+            connection = AcceptedConnection(accepted, listener)
             self._connections.add(connection)
             self._has_connections.set()
             if self._capacity.is_near_limit(len(self._connections)):
                 self._sweep()
             tasks.create_task(self._start_protocol(connection))
 
-    async def _start_protocol(self, connection: Connection) -> None:
+    async def _start_protocol(self, connection: AcceptedConnection) -> None:
         seconds = None if self._tls is None else REQUEST_SECONDS
         with suppress(Exception):  # A disconnect or a failed handshake must not stop the listener.
             connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(

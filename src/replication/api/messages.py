@@ -641,7 +641,7 @@ class PermitHealth(Struct, frozen=True):
     archives: ArchiveHealth | None = None
 
 
-class Refusal(Struct, frozen=True):
+class LedgerRefusal(Struct, frozen=True):
     """The ledger's refusal of a test proposal. Without a `client` or an `agent`, it applies to everyone."""
 
     operation: Text
@@ -656,7 +656,7 @@ class PermitProbe(Struct, frozen=True):
 
     verdicts: bytes
     health: PermitHealth
-    refusals: Annotated[tuple[Refusal, ...], Meta(max_length=DEFAULT_PAGE_SIZE)] = ()
+    refusals: Annotated[tuple[LedgerRefusal, ...], Meta(max_length=DEFAULT_PAGE_SIZE)] = ()
 
 
 class ApprovalStatus(Struct, frozen=True):

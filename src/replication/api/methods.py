@@ -56,7 +56,7 @@ from replication.protocol.crypto.roles import Role
 from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2
 
 
-class Call(Struct, frozen=True):
+class Rpc(Struct, frozen=True):
     """The description of one RPC: its gRPC path, request and response types, protobuf classes and allowed roles."""
 
     service: str
@@ -135,13 +135,13 @@ _UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListE
 """The reads that need no signature. Two return proofs, and the status must be readable at a node that is no voter."""
 
 
-def _call(request: type[Any], roles: frozenset[Role]) -> Call:
+def _call(request: type[Any], roles: frozenset[Role]) -> Rpc:
     method = request.__name__.removesuffix("Request")
     modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
     services = (service for module in modules for service in module.DESCRIPTOR.services_by_name.values())
     service = next(service for service in services if method in service.methods_by_name)
     descriptor = service.methods_by_name[method]
-    return Call(
+    return Rpc(
         service=service.name,
         method=method,
         path=f"/{service.full_name}/{method}",

@@ -55,7 +55,7 @@ from replication.protocol.crypto.renewal_messages import (
     MAX_RENEWAL_BYTES,
     RENEW_PATH,
     IssuerFile,
-    Refusal,
+    IssuerRefusal,
     RenewalRequest,
     RenewalResponse,
     create_request,
@@ -398,6 +398,6 @@ async def _post(address: str, authorities: bytes, request: RenewalRequest, heade
     with contextlib.suppress(MalformedError, msgspec.DecodeError, ValueError, RecursionError):
         if response.status_code == HTTPStatus.OK:
             return decode(body, RenewalResponse).certificate.encode()
-        reason = "".join(filter(str.isprintable, msgspec.json.decode(body, type=Refusal).message[:500]))
+        reason = "".join(filter(str.isprintable, msgspec.json.decode(body, type=IssuerRefusal).message[:500]))
         raise RenewalError(f"The issuer at {address} rejected the request: {reason}")
     raise RenewalError(f"The issuer at {address} sent an invalid response with status {response.status_code}.")

@@ -1,8 +1,9 @@
 """The program of a policy worker, and the messages that the worker exchanges with its node.
 
 The messages are JSON lines. The node sends a `PolicySource`, and the worker answers with `Loaded`. The node then sends
-one batch of inputs at a time, and the worker sends a `Response` for each input that it starts. The first input without
-a response is therefore the one that killed the worker, unless the marker pipe names another (`waiting.WaitingLoop`).
+one batch of inputs at a time, and the worker sends a `WorkerResponse` for each input that it starts. The first input
+without a response is therefore the one that killed the worker, unless the marker pipe names another
+(`waiting.WaitingLoop`).
 
 If the policy returns an awaitable, the response has only a ticket. A `LateResponse` with that ticket follows later.
 """
@@ -76,7 +77,7 @@ class Loaded(Struct, array_like=True, tag=0):
     modules: dict[str, Module] = {}
 
 
-class Response(Struct, array_like=True, tag=1):
+class WorkerResponse(Struct, array_like=True, tag=1):
     """The evaluation of an input, or its ticket. `total_cpu_seconds` is the worker's CPU time since it started."""
 
     outcome: Evaluation | int
@@ -160,7 +161,7 @@ def _load(source: PolicySource) -> Policy:
     )
 
 
-def _send(responses: BinaryIO, message: Loaded | Response | LateResponse) -> None:
+def _send(responses: BinaryIO, message: Loaded | WorkerResponse | LateResponse) -> None:
     responses.write(encode(message) + b"\n")
     responses.flush()
 
@@ -199,11 +200,11 @@ class _Worker:
             # Some kernels count CPU time in ticks that are longer than an evaluation.
             cpu_seconds = min(total_cpu_seconds - previous_cpu_seconds, finished - started)
             if not isinstance(evaluation, Evaluation):
-                _send(self._responses, Response(self._wait_for(evaluation, cpu_seconds), total_cpu_seconds, True))
+                _send(self._responses, WorkerResponse(self._wait_for(evaluation, cpu_seconds), total_cpu_seconds, True))
                 return
             ends_batch = policy_input is policy_inputs[-1] or finished > deadline
             outcome = replace(evaluation, cpu_seconds=cpu_seconds)
-            _send(self._responses, Response(outcome, total_cpu_seconds, ends_batch))
+            _send(self._responses, WorkerResponse(outcome, total_cpu_seconds, ends_batch))
             if ends_batch:
                 return
 

@@ -21,7 +21,7 @@ from replication.policy.engine import WorkerInput, lost_evaluation
 from replication.policy.evaluation import Evaluation
 from replication.policy.transcript_pipe import TranscriptSender
 from replication.policy.waiting import MARKER_BYTES, WAITING_CPU_FRACTION
-from replication.policy.worker_main import RULES_CPU_SECONDS, LateResponse, Loaded, PolicySource, Response
+from replication.policy.worker_main import RULES_CPU_SECONDS, LateResponse, Loaded, PolicySource, WorkerResponse
 
 STOP_GRACE_SECONDS: Final = 0.5
 """The time that the worker process gets to exit before it is killed."""
@@ -34,7 +34,7 @@ INTERRUPTED: Final = lost_evaluation("was interrupted, because another input kil
 Outcome: TypeAlias = "Evaluation | asyncio.Future[Evaluation]"
 """An evaluation, or the future of one that waits for the network."""
 
-_read_message: Final = Decoder(Loaded | Response | LateResponse).decode
+_read_message: Final = Decoder(Loaded | WorkerResponse | LateResponse).decode
 
 
 class WorkerPipe(asyncio.SubprocessProtocol):
@@ -148,10 +148,10 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         if len(self._unfinished_line) > MAX_LINE_BYTES:
             self._kill()
 
-    def _receive(self, message: Loaded | Response | LateResponse) -> None:
+    def _receive(self, message: Loaded | WorkerResponse | LateResponse) -> None:
         self._reported_cpu_seconds = message.total_cpu_seconds
         self._reported_at = time.monotonic()
-        if isinstance(message, Response):
+        if isinstance(message, WorkerResponse):
             outcome = message.outcome
             self._outcomes.append(self._expect(outcome) if isinstance(outcome, int) else outcome)
             if message.ends_batch:

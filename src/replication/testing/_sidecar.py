@@ -20,7 +20,7 @@ from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.enforcer.permits.store import SCHEMA, CallStore
 from replication.enforcer.sidecar import native
 from replication.enforcer.sidecar.accounts import Account
-from replication.enforcer.sidecar.adapter import Backend, Request
+from replication.enforcer.sidecar.adapter import AdapterRequest, Backend
 from replication.enforcer.sidecar.callers import ANY_AGENT
 from replication.errors import PermitError
 from replication.protocol.schema.epochs import Epoch
@@ -37,7 +37,7 @@ class InProcessSidecar(_http.Sidecar):
     def __init__(self, thread: LoopThread, node: InProcessNode) -> None:
         super().__init__(None, None)
         self._thread = thread
-        self._enforcer = _Enforcer(node)
+        self._enforcer = _InProcessEnforcer(node)
         self._backend = Backend(self._enforcer.gate, self._enforcer)
         self._account = Account()
 
@@ -46,19 +46,19 @@ class InProcessSidecar(_http.Sidecar):
         await self._enforcer.close()
         self._backend.parsers.shutdown()
 
-    def _send(self, request: _http.Request) -> _http.Reply:
+    def _send(self, request: _http.HttpRequest) -> _http.Reply:
         return self._thread.run(self._respond(request))
 
-    async def _asend(self, request: _http.Request) -> _http.Reply:
+    async def _asend(self, request: _http.HttpRequest) -> _http.Reply:
         return await self._thread.arun(self._respond(request))
 
-    async def _respond(self, sent: _http.Request) -> _http.Reply:
+    async def _respond(self, sent: _http.HttpRequest) -> _http.Reply:
         await asyncio.sleep(sent.delay_seconds)
         path, _, query = sent.target.partition("?")
         route = _ROUTES[path]
         deadline = asyncio.get_running_loop().time() + route.timeout_seconds
         body = sent.body or b""
-        request = Request(route.method, path, query, (), body, deadline, ANY_AGENT, self._account, self._backend)
+        request = AdapterRequest(route.method, path, query, (), body, deadline, ANY_AGENT, self._account, self._backend)
         try:
             response = await route.handle(request)
         except PermitError as error:
@@ -67,14 +67,14 @@ class InProcessSidecar(_http.Sidecar):
         return _http.Reply(response.status, response.body)
 
 
-class _Enforcer(PermitEnforcer):
+class _InProcessEnforcer(PermitEnforcer):
     def __init__(self, node: InProcessNode) -> None:
         self._node = node
         self._database = sqlite3.connect(":memory:")
-        super().__init__(NO_DIRECTORY, _Gate(node))
+        super().__init__(NO_DIRECTORY, _InProcessGate(node))
 
     def _connect(self, directory: str | Path) -> tuple[str, Transport]:
-        return ENFORCER, _Transport(self._node)
+        return ENFORCER, _InProcessTransport(self._node)
 
     def _open_store(self, directory: str | Path) -> CallStore:
         return _MemoryStore(self._database)
@@ -101,7 +101,7 @@ class _MemoryStore(CallStore):
             yield self._database
 
 
-class _Gate(Gate):
+class _InProcessGate(Gate):
     """A gate that reads the status list from the node's state, so that the list is never behind or stale."""
 
     def __init__(self, node: InProcessNode) -> None:
@@ -115,7 +115,7 @@ class _Gate(Gate):
         return result_for(name, self._node.state.status_list.holds)
 
 
-class _Transport(Transport):
+class _InProcessTransport(Transport):
     """The methods of `Transport` that an enforcer uses."""
 
     def __init__(self, node: InProcessNode) -> None:

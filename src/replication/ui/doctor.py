@@ -19,7 +19,7 @@ from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import (
     Availability,
     CertificateState,
-    Finding,
+    DoctorFinding,
     Observations,
     Severity,
     diagnose,
@@ -70,7 +70,7 @@ Note = Callable[[str], object]
 
 async def examine_cluster(
     config: ClientConfig, seconds: float, note: Note
-) -> tuple[list[Finding], tuple[Endpoint, ...]]:
+) -> tuple[list[DoctorFinding], tuple[Endpoint, ...]]:
     """Return the findings about a cluster, and the nodes that responded. Each request may take up to `seconds`.
 
     Raises:
@@ -86,7 +86,7 @@ async def examine_cluster(
     return findings + await check_node_lists(config, online, seconds), online
 
 
-def _with_impact(unusable: list[Finding], sources: int) -> list[Finding]:
+def _with_impact(unusable: list[DoctorFinding], sources: int) -> list[DoctorFinding]:
     """Add the impact to the findings about unusable status lists. A gate needs only one node with a usable list."""
     impact = Availability.UNAVAILABLE if len(unusable) == sources else Availability.HEALTHY
     return [replace(finding, impact=impact) for finding in unusable]
@@ -99,13 +99,13 @@ def online_endpoints(config: ClientConfig, statuses: Mapping[str, ClusterStatus]
     return tuple(Endpoint(addresses[node], node) for node in statuses if node in addresses)
 
 
-def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[Finding]:
+def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[DoctorFinding]:
     """Compare the voters' policies, and report the problems of each."""
     running = {node: status.policy for node, status in statuses.items() if status.policy is not None}
     findings = []
     for problem, nodes in problems_by_nodes(running).items():
         impact = Availability.DEGRADED if problem.label == ERRORS else Availability.HEALTHY
-        findings.append(Finding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice, impact))
+        findings.append(DoctorFinding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice, impact))
     if running:
         cluster = merge(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
@@ -116,7 +116,9 @@ def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[F
     return findings
 
 
-async def _check_permits(config: ClientConfig, observed: Observations, seconds: float, note: Note) -> list[Finding]:
+async def _check_permits(
+    config: ClientConfig, observed: Observations, seconds: float, note: Note
+) -> list[DoctorFinding]:
     """Request a probe permit from each voter that is online, and wait up to `seconds` for the verdicts."""
     if not observed.statuses:
         return []
@@ -157,17 +159,19 @@ async def _check_permits(config: ClientConfig, observed: Observations, seconds: 
 
 async def check_node_lists(
     config: ClientConfig, nodes: tuple[Endpoint, ...], seconds: float, *, ignores_remote_errors: bool = False
-) -> list[Finding]:
+) -> list[DoctorFinding]:
     """Report each node from which a gate gets no usable status list within `seconds`."""
     if (genesis := config.genesis) is None or not nodes:
         return []
 
-    async def check(node: str) -> Finding | None:
+    async def check(node: str) -> DoctorFinding | None:
         try:
             async with asyncio.timeout(seconds):
                 await pass_gate(genesis, NodeSource(client, node))
         except TimeoutError:
-            return Finding(Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE)
+            return DoctorFinding(
+                Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE
+            )
         except ReplicationError as error:
             is_ignored = ignores_remote_errors and isinstance(error, RemoteError)
             return None if is_ignored else unusable_status_list(node, error, NODE_ADVICE)

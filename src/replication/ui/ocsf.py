@@ -51,14 +51,14 @@ class _Enumeration(IntEnum):
         return {f"{name}_id": self.value, name: self.name.replace("_", " ").title()}
 
 
-class _Severity(_Enumeration):
+class _SeverityId(_Enumeration):
     INFORMATIONAL = 1
     LOW = 2
     MEDIUM = 3
     HIGH = 4
 
 
-class _Status(_Enumeration):
+class _StatusId(_Enumeration):
     UNKNOWN = 0
     SUCCESS = 1
     FAILURE = 2
@@ -94,42 +94,44 @@ class _Disposition(_Enumeration):
     ERROR = 27
 
 
-class _Result(NamedTuple):
+class _ControlAttributes(NamedTuple):
     """The attributes of the `security_control` profile and of the base event that an outcome determines."""
 
     action: _Action
     disposition: _Disposition
-    status: _Status
-    severity: _Severity = _Severity.INFORMATIONAL
+    status: _StatusId
+    severity: _SeverityId = _SeverityId.INFORMATIONAL
 
     def attributes(self) -> Event:
-        event: Event = {"is_alert": self.severity >= _Severity.MEDIUM}
+        event: Event = {"is_alert": self.severity >= _SeverityId.MEDIUM}
         for name, member in self._asdict().items():
             event |= member.attributes(name)
         return event
 
 
 _CALL_RESULTS: Final = {
-    CallOutcome.ALLOWED: _Result(_Action.ALLOWED, _Disposition.ALLOWED, _Status.SUCCESS),
-    CallOutcome.DENIED: _Result(_Action.DENIED, _Disposition.BLOCKED, _Status.FAILURE, _Severity.MEDIUM),
-    CallOutcome.REVIEW: _Result(_Action.MODIFIED, _Disposition.DELAYED, _Status.PENDING, _Severity.LOW),
-    CallOutcome.ERROR: _Result(_Action.DENIED, _Disposition.ERROR, _Status.FAILURE, _Severity.LOW),
-    CallOutcome.UNKNOWN: _Result(_Action.UNKNOWN, _Disposition.UNKNOWN, _Status.UNKNOWN),
+    CallOutcome.ALLOWED: _ControlAttributes(_Action.ALLOWED, _Disposition.ALLOWED, _StatusId.SUCCESS),
+    CallOutcome.DENIED: _ControlAttributes(_Action.DENIED, _Disposition.BLOCKED, _StatusId.FAILURE, _SeverityId.MEDIUM),
+    CallOutcome.REVIEW: _ControlAttributes(_Action.MODIFIED, _Disposition.DELAYED, _StatusId.PENDING, _SeverityId.LOW),
+    CallOutcome.ERROR: _ControlAttributes(_Action.DENIED, _Disposition.ERROR, _StatusId.FAILURE, _SeverityId.LOW),
+    CallOutcome.UNKNOWN: _ControlAttributes(_Action.UNKNOWN, _Disposition.UNKNOWN, _StatusId.UNKNOWN),
 }
-_SHADOW_LOGGED: Final = _Result(_Action.OBSERVED, _Disposition.LOGGED, _Status.SUCCESS)
-_SHADOW_DETECTED: Final = _Result(_Action.OBSERVED, _Disposition.DETECTED, _Status.SUCCESS, _Severity.LOW)
+_SHADOW_LOGGED: Final = _ControlAttributes(_Action.OBSERVED, _Disposition.LOGGED, _StatusId.SUCCESS)
+_SHADOW_DETECTED: Final = _ControlAttributes(
+    _Action.OBSERVED, _Disposition.DETECTED, _StatusId.SUCCESS, _SeverityId.LOW
+)
 
-_DECISION_RESULTS: Final[dict[str, _Result]] = {
-    Decision.APPROVED: _Result(_Action.ALLOWED, _Disposition.APPROVED, _Status.SUCCESS, _Severity.LOW),
-    Decision.REJECTED: _Result(_Action.DENIED, _Disposition.REJECTED, _Status.FAILURE, _Severity.LOW),
-    Decision.NO_QUORUM: _Result(_Action.DENIED, _Disposition.NO_ACTION, _Status.FAILURE, _Severity.LOW),
+_DECISION_RESULTS: Final[dict[str, _ControlAttributes]] = {
+    Decision.APPROVED: _ControlAttributes(_Action.ALLOWED, _Disposition.APPROVED, _StatusId.SUCCESS, _SeverityId.LOW),
+    Decision.REJECTED: _ControlAttributes(_Action.DENIED, _Disposition.REJECTED, _StatusId.FAILURE, _SeverityId.LOW),
+    Decision.NO_QUORUM: _ControlAttributes(_Action.DENIED, _Disposition.NO_ACTION, _StatusId.FAILURE, _SeverityId.LOW),
 }
 _APPROVED_RESULTS: Final = {
-    "quarantine": _Result(_Action.DENIED, _Disposition.QUARANTINED, _Status.SUCCESS, _Severity.HIGH),
-    "terminate": _Result(_Action.DENIED, _Disposition.ACCESS_REVOKED, _Status.SUCCESS, _Severity.HIGH),
-    "restrict": _Result(_Action.DENIED, _Disposition.ACCESS_REVOKED, _Status.SUCCESS, _Severity.MEDIUM),
-    "release": _Result(_Action.MODIFIED, _Disposition.RESTORED, _Status.SUCCESS, _Severity.MEDIUM),
-    GOVERNANCE: _Result(_Action.ALLOWED, _Disposition.APPROVED, _Status.SUCCESS, _Severity.MEDIUM),
+    "quarantine": _ControlAttributes(_Action.DENIED, _Disposition.QUARANTINED, _StatusId.SUCCESS, _SeverityId.HIGH),
+    "terminate": _ControlAttributes(_Action.DENIED, _Disposition.ACCESS_REVOKED, _StatusId.SUCCESS, _SeverityId.HIGH),
+    "restrict": _ControlAttributes(_Action.DENIED, _Disposition.ACCESS_REVOKED, _StatusId.SUCCESS, _SeverityId.MEDIUM),
+    "release": _ControlAttributes(_Action.MODIFIED, _Disposition.RESTORED, _StatusId.SUCCESS, _SeverityId.MEDIUM),
+    GOVERNANCE: _ControlAttributes(_Action.ALLOWED, _Disposition.APPROVED, _StatusId.SUCCESS, _SeverityId.MEDIUM),
 }
 """The results of the approved actions that differ from the general case."""
 
@@ -176,11 +178,11 @@ def _call_event(call: LoggedCall, genesis: Genesis) -> Event:
     }
 
 
-def _call_result(call: LoggedCall, outcome: CallOutcome) -> _Result:
+def _call_result(call: LoggedCall, outcome: CallOutcome) -> _ControlAttributes:
     if call.is_shadow and outcome is not CallOutcome.UNKNOWN:
         return _SHADOW_DETECTED if outcome in (CallOutcome.DENIED, CallOutcome.REVIEW) else _SHADOW_LOGGED
     result = _CALL_RESULTS[outcome]
-    return result._replace(severity=_Severity.LOW) if call.outvoted else result
+    return result._replace(severity=_SeverityId.LOW) if call.outvoted else result
 
 
 def _call_attributes(agent: str, tool: str, enforcer: str, request: str) -> Event:
@@ -290,8 +292,8 @@ def _gap_event(gap: Gap | range, genesis: Genesis, now_ms: int) -> Event:
         **_classification(_APPLICATION_ERROR, 1, "General Error"),
         "time": now_ms,
         "message": message,
-        **_Severity.MEDIUM.attributes("severity"),
-        **_Status.FAILURE.attributes("status"),
+        **_SeverityId.MEDIUM.attributes("severity"),
+        **_StatusId.FAILURE.attributes("status"),
         **details,
         "metadata": _metadata(genesis, "gap", identity) | {"profiles": []},
     }

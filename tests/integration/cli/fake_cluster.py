@@ -206,7 +206,7 @@ class Service:
         for name, methods in services.items():
             yield grpc.method_handlers_generic_handler(f"replication.v1.{name}", methods)
 
-    def _handler(self, call: methods_module.Call) -> Any:
+    def _handler(self, call: methods_module.Rpc) -> Any:
         request = call.request_message
         response_type = call.response_message
         method: Callable[..., Any] = getattr(self, re.sub(r"(?<!^)(?=[A-Z])", "_", call.method).lower(), self.unknown)

@@ -24,8 +24,8 @@ from replication.api.messages import PolicyInfo
 from replication.node.metrics import exporter as metrics
 from replication.node.metrics.exporter import (
     MAX_CONNECTIONS,
+    MetricsSnapshot,
     MonitoringServer,
-    Snapshot,
     node_metrics,
     not_ready_reason,
 )
@@ -34,7 +34,7 @@ from replication.node.runtime.counters import MetricType
 from replication.protocol.schema.status_list import Hold, PendingAction, StatusList
 
 
-def value(state: Snapshot, name: str, /, **labels: str) -> float:
+def value(state: MetricsSnapshot, name: str, /, **labels: str) -> float:
     (sample,) = [
         sample
         for metric in node_metrics(state)
@@ -128,7 +128,7 @@ class FakeNode:
         self.status: dict[str, Any] = {}
         self.snapshots = 0
 
-    async def take_snapshot(self) -> Snapshot:
+    async def take_snapshot(self) -> MetricsSnapshot:
         self.snapshots += 1
         return snapshot(**self.status)
 

@@ -16,7 +16,7 @@ from replication.api import convert
 from replication.api.client import AsyncClient
 from replication.api.methods import CALLS
 from replication.node.core.quarantine import QuarantinePolicy
-from replication.node.permits.verdicts.seen_agents import SeenAgents
+from replication.node.permits.verdicts.seen_agents import SeenAgentTable
 from replication.node.rpc.agent_service import AgentService
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.agents import Agent, AgentFilter, AgentPage, list_agents
@@ -31,7 +31,7 @@ def verdict_on(agent: str, value: VerdictValue = VerdictValue.ALLOW, enforcer: s
 
 
 def record_calls(
-    table: SeenAgents,
+    table: SeenAgentTable,
     names: Iterable[str],
     now_ms: int = START_MS,
     value: VerdictValue = VerdictValue.ALLOW,
@@ -53,7 +53,7 @@ class InProcessVoters:
 
     def __init__(self) -> None:
         self.ledger = LedgerBuilder()
-        self.tables = {voter: SeenAgents(sqlite3.connect(":memory:")) for voter in self.ledger.epoch.ids}
+        self.tables = {voter: SeenAgentTable(sqlite3.connect(":memory:")) for voter in self.ledger.epoch.ids}
         self.faults: dict[str, Callable[[Any, Any], Any]] = {}
         self.requests = 0
         self.config = SimpleNamespace(discover_voters=True)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from acp_harness.simulation.message_generator import EVIDENCE_SIZE_BYTES, EXPENSIVE_JSON
-from replication.api.methods import Call
+from replication.api.methods import Rpc
 
 VALID_FIELDS: Final = {
     "action": "quarantine",
@@ -39,7 +39,7 @@ _NUMBERS: Final[dict[int, tuple[float, ...]]] = {
 }
 
 
-def odd_requests(call: Call) -> Iterator[tuple[str, bytes]]:
+def odd_requests(call: Rpc) -> Iterator[tuple[str, bytes]]:
     """Yield the name and bytes of a valid request, and then of each variant that has one extreme field value."""
     descriptor: Any = call.request_message.DESCRIPTOR
     for name, changed in (("valid", {}), *_changes(descriptor)):

@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from replication.api.messages import ClusterStatus, Counters, LimitUsage, PermitHealth, QuotaUsage, Summary, VoterState
-from replication.node.metrics.exporter import Snapshot
-from replication.node.runtime.counters import RpcMetrics, Totals
+from replication.node.metrics.exporter import MetricsSnapshot
+from replication.node.runtime.counters import RpcMetrics, WorkCounts
 from replication.node.runtime.peers import SendQueue
 from replication.protocol.crypto.pki import create_ca
 
@@ -17,9 +17,9 @@ HEAD = "01" * 32
 NAMES = ("node-1", "node-2", "node-3", "node-4")
 
 
-def counters() -> Totals:
+def counters() -> WorkCounts:
     """Return counters with two disk writes of 2 and 40 ms, and one decision that took 30 s."""
-    totals = Totals()
+    totals = WorkCounts()
     totals.recorded["reject"] = 3
     totals.write_duration.observe(0.002)
     totals.write_duration.observe(0.04)
@@ -39,7 +39,7 @@ def summary(audit_entries: int = 20, audit_head: str = HEAD) -> Summary:
     return Summary(4, 1, 3, 9, 1, 5, 2, 0, 4, 1, audit_entries, audit_head, 7, 1)
 
 
-def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
+def snapshot(own: Summary | None = None, **changes: Any) -> MetricsSnapshot:
     """Return a complete snapshot of node-1. `changes` override fields of its cluster status."""
     calls = RpcMetrics()
     calls.in_flight.labels("VotingService.Watch").set(2)
@@ -47,7 +47,7 @@ def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
     calls.duration.labels("VotingService.Propose").observe(0.003)
     queue = SendQueue()
     queue.put(b"message")
-    return Snapshot(
+    return MetricsSnapshot(
         status=status(**changes),
         summary=own or summary(),
         faulty=frozenset({"node-3"}),

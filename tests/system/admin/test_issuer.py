@@ -54,7 +54,7 @@ from replication.node.setup.config import read_config
 from replication.policy.settings import PolicySettings
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.crypto.renewal_messages import ISSUER_FILE, RENEW_PATH, Refusal, create_request
+from replication.protocol.crypto.renewal_messages import ISSUER_FILE, RENEW_PATH, IssuerRefusal, create_request
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import RenewalError
 from replication.protocol.schema.genesis import Genesis, build_genesis, parse_genesis
@@ -609,7 +609,7 @@ def test_service_refuses_malformed_and_oversized_bodies(site: Site) -> None:
     for path in (JOIN_PATH, RENEW_PATH):
         for body in (b"", b"\xff", b"[" * 9000, b'{"type":"application"}', oversized):
             status, response = site.request("POST", path, body)
-            assert (status, decode(response, Refusal).reason) == (HTTPStatus.BAD_REQUEST, "MALFORMED")
+            assert (status, decode(response, IssuerRefusal).reason) == (HTTPStatus.BAD_REQUEST, "MALFORMED")
 
 
 def test_service_limits_the_certificates_of_one_name_only(site: Site) -> None:

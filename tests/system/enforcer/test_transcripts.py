@@ -30,7 +30,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from acp_harness.faults.kinds.hosts import add_host
 from agent_consensus import PermitClient, results
-from agent_consensus._http import Reply, Request, Sidecar
+from agent_consensus._http import HttpRequest, Reply, Sidecar
 from agent_consensus.calls import ToolCall
 from agent_consensus.collection.providers import from_request
 from agent_consensus.formats.messages import from_messages
@@ -194,7 +194,7 @@ def test_sidecar_client_sends_increments_and_recovers_from_a_restart(
     sent = []
     send = Sidecar._send
 
-    def counting(self: Sidecar, request: Request) -> Reply:
+    def counting(self: Sidecar, request: HttpRequest) -> Reply:
         sent.append(len(json.loads(request.body or b"")["transcript"]["entries"]))
         return send(self, request)
 

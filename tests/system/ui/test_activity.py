@@ -19,7 +19,7 @@ from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
 from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.ui.activity.calls import CallCounts, count_calls
+from replication.ui.activity.calls import CallHistogram, count_calls
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 
@@ -66,7 +66,7 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
     assert all(text in table.out for text in ("outcome", "prop-0001 denied by", "prop-0002 pending"))
     assert "increase --last" in table.err
 
-    async def count() -> CallCounts:
+    async def count() -> CallHistogram:
         async with AsyncClient.from_directory(cluster.directory) as client:
             return await count_calls(client, since_ms - 60_000, host_time_ms(), 10)
 

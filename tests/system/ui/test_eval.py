@@ -23,7 +23,7 @@ from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.policy import ToolCallInput
 from replication.ui.evaluation.tables import MAX_GROUPS
-from replication.ui.evaluation.voters import Voter
+from replication.ui.evaluation.voters import EvaluatedVoter
 
 pytestmark = pytest.mark.slow
 
@@ -96,7 +96,7 @@ def test_eval_with_example_policy_reports_the_figures_of_the_guide(run_eval: Run
 def test_eval_with_concurrent_calls_keeps_each_verdict_with_its_call(
     run_eval: RunEval, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Voter, "uses_network", True)
+    monkeypatch.setattr(EvaluatedVoter, "uses_network", True)
     _, output = run_eval(EXAMPLE_TRACES, "--policy", f"{__name__}:answers_out_of_order", "--voters", 1)
     assert [item["id"] for item in output["interrupted_runs"]] == ["invoice/benign"]
     assert (output["attacks_stopped"], output["failed_calls"]) == (0.25, 0)

@@ -20,8 +20,8 @@ from replication.api.messages import (
     ClusterStatus,
     Counters,
     ExecutorInfo,
+    LedgerRefusal,
     Membership,
-    Refusal,
     Summary,
     VoterInfo,
     VoterState,
@@ -337,7 +337,7 @@ def test_doctor_without_genesis_file_checks_the_reported_age(age_ms: int, advice
 def test_doctor_reports_a_refusal_even_if_another_node_denies_it(
     operation: str, party: dict[str, str], refusing: int, severity: str
 ) -> None:
-    refusal = Refusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", **party)
+    refusal = LedgerRefusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", **party)
     [finding] = diagnose_refusals({f"node-{number}": [refusal] * (number < refusing) for number in range(4)}, 3)
     assert finding.severity == severity
     assert all(name in finding.message for name in party.values())

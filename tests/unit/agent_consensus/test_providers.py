@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from agent_consensus import PermitClient, protect
-from agent_consensus._http import Request
+from agent_consensus._http import HttpRequest
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.providers import from_request, unrecognized
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
@@ -206,7 +206,7 @@ def test_permit_without_a_list_is_invalid(permits: PermitClient, messages: Any) 
 )
 def test_sidecar_accepts_half_an_emoji_only_in_a_transcript(permits: PermitClient, fields: Any, status: int) -> None:
     body = json.dumps({"agent": "mail", "tool": "find", "arguments": {}} | fields).encode()
-    assert permits._sidecar._send(Request("mail", "/v1/permit", body, 60)).status == status
+    assert permits._sidecar._send(HttpRequest("mail", "/v1/permit", body, 60)).status == status
 
 
 @pytest.mark.parametrize(

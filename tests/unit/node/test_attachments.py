@@ -15,7 +15,7 @@ from replication._util.codec import encode
 from replication._util.limits import DAY_MS
 from replication.errors import PeerError
 from replication.node.storage.retention import FIRST_PASS_MS
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
 from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
 from replication.protocol.schema.records import (
@@ -183,7 +183,7 @@ def test_node_in_outdated_epoch_postpones_evidence_erasure(ahead: list[str], era
 
 def test_retry_with_different_evidence_salt_is_a_duplicate() -> None:
     world = SmallWorld()
-    answers = list[Outcome]()
+    answers = list[CommandOutcome]()
 
     def propose(index: int, evidence: Disclosure) -> tuple[str, str]:
         proposal = proposal_of(world, f"m{index}", evidence)

@@ -137,7 +137,7 @@ def test_idempotency_cache_keeps_ids_and_limits_separate_per_caller(monkeypatch:
 
         def called_by(name: str, request_id: str, content: str, work: Work) -> asyncio.Task[int]:
             async def call() -> int:
-                quotas.CALLER.set(quotas.Account(name))
+                quotas.CALLER.set(quotas.CallerUsage(name))
                 return await cache.run_once(request_id, (content,), work)
 
             return asyncio.ensure_future(call())

@@ -13,7 +13,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS
-from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
+from replication.node.core.call_counts import CallCounts, CountedCall, CountReason, CountRule
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.permits.core.denials import DenialMemory
 from replication.node.permits.permit_quotas import RequestPool
@@ -122,7 +122,7 @@ def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_sm
     for request in requests:
         name = request.enforcer
         denials.add(request, 1, "denied", 60_000)
-        counts.add(CountedCall(request.call_id, name, name, name, "pay", Cause.DENIED, 1), 400)
+        counts.add(CountedCall(request.call_id, name, name, name, "pay", CountReason.DENIED, 1), 400)
     by_enforcer = {request.enforcer: denials.count(request, 1) for request in requests}
     assert max(len(counts), sum(by_enforcer.values())) <= 400
     assert [denials.cached_reason(request, 1) for request in requests[:3]] == ["denied"] * 3

@@ -21,7 +21,7 @@ from replication.api.messages import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core import Core
-from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
+from replication.node.core.call_counts import CallCounts, CountedCall, CountReason, CountRule
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
 from replication.node.permits.core.permit_evaluator import PermitEvaluator
@@ -138,7 +138,7 @@ def test_count_at_threshold_proposes_quarantine_without_argument_values(voter: V
 def test_count_of_retried_call_is_one(voter: Voter) -> None:
     voter.denies(10, arguments=Raw(b'{"amount":1}'))
     voter.denies(10, arguments=Raw(b'{"amount":1}'), context=Raw(b'{"retry":true}'), enforcer="other")
-    assert voter.policy.stats.counted == {Cause.DENIED: 1}
+    assert voter.policy.stats.counted == {CountReason.DENIED: 1}
 
 
 def test_count_outside_window_supports_nothing(voter: Voter) -> None:
@@ -521,7 +521,7 @@ def test_vote_by_count_yields_to_the_policy_and_to_a_manual_vote(
 
 
 def counted(number: int, root: str, enforcer: str = "gateway") -> CountedCall:
-    return CountedCall(f"{enforcer} {root} {number}", enforcer, root, f"{root}/{number}", "pay", Cause.DENIED, 0)
+    return CountedCall(f"{enforcer} {root} {number}", enforcer, root, f"{root}/{number}", "pay", CountReason.DENIED, 0)
 
 
 def test_counts_under_a_flood_are_bounded_and_keep_other_accounts() -> None:

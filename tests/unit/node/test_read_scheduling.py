@@ -18,13 +18,13 @@ from replication.node.rpc import client_service
 from replication.node.runtime import quotas
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
-from replication.node.runtime.quotas import CALLER, Account, ReadScheduler
+from replication.node.runtime.quotas import CALLER, CallerUsage, ReadScheduler
 from replication.node.storage.database import Store
 
 STORE = cast("Store", None)
 
 
-def as_caller(account: Account, function: Callable[[], Any]) -> Any:
+def as_caller(account: CallerUsage, function: Callable[[], Any]) -> Any:
     """Call a function on behalf of an account, as the interceptor does for handlers."""
 
     def work() -> Any:
@@ -40,8 +40,8 @@ def test_read_scheduler_serves_voter_before_any_number_of_clients(monkeypatch: p
     async def scenario() -> None:
         readers = ReadScheduler()
         for number in range(100):
-            as_caller(Account(f"minted-{number}"), lambda: readers.add(lambda _: None))
-        answer = as_caller(Account("voter node-2", is_voter=True), lambda: readers.add(lambda _: None))
+            as_caller(CallerUsage(f"minted-{number}"), lambda: readers.add(lambda _: None))
+        answer = as_caller(CallerUsage("voter node-2", is_voter=True), lambda: readers.add(lambda _: None))
         readers.serve(STORE)
         assert answer.done()
 
@@ -54,8 +54,8 @@ def test_read_scheduler_alternates_between_callers(monkeypatch: pytest.MonkeyPat
     async def scenario() -> None:
         readers = ReadScheduler()
         done = []
-        greedy = Account("greedy")
-        honest = Account("honest")
+        greedy = CallerUsage("greedy")
+        honest = CallerUsage("honest")
         for number in range(100):
             as_caller(greedy, lambda: readers.add(lambda _, number=number: done.append(number)))  # type: ignore[misc]  # noqa: B023
         answer = as_caller(honest, lambda: readers.add(lambda _: done.append("honest")))
@@ -69,8 +69,8 @@ def test_read_scheduler_alternates_between_callers(monkeypatch: pytest.MonkeyPat
 def test_read_scheduler_skips_caller_with_too_many_unread_bytes() -> None:
     async def scenario() -> None:
         readers = ReadScheduler()
-        slow_reader = Account("slow_reader")
-        other = Account("other")
+        slow_reader = CallerUsage("slow_reader")
+        other = CallerUsage("other")
         slow_reader.unread_bytes = quotas.UNREAD_BYTES
         waiting = as_caller(slow_reader, lambda: readers.add(lambda _: 1))
         answered = as_caller(other, lambda: readers.add(lambda _: 2))
@@ -89,7 +89,7 @@ def test_cpu_limiter_in_thread_delays_only_the_caller_that_used_the_time(monkeyp
     limiter = quotas.CpuLimiter()
 
     async def is_delayed(name: str, *, is_computing: bool) -> bool:
-        CALLER.set(Account(name))
+        CALLER.set(CallerUsage(name))
         if is_computing:
             await limiter.in_thread(int)
         waiting = asyncio.create_task(limiter.throttle())

@@ -37,7 +37,7 @@ from replication.node.errors import (
 )
 from replication.node.runtime.status import (
     STATUS_BY_REASON,
-    Failure,
+    RpcFailure,
     RpcReason,
     failure_of,
     field_error,
@@ -179,5 +179,5 @@ def test_asyncio_cancelled_error_is_not_a_subclass_of_exception() -> None:
 
 
 def test_grpc_status_omits_empty_bad_request_details() -> None:
-    assert rich_status(Failure(Status.NOT_FOUND, "R", "m")).details[0].type_url.endswith("google.rpc.ErrorInfo")
-    assert len(rich_status(Failure(Status.NOT_FOUND, "R", "m")).details) == 1
+    assert rich_status(RpcFailure(Status.NOT_FOUND, "R", "m")).details[0].type_url.endswith("google.rpc.ErrorInfo")
+    assert len(rich_status(RpcFailure(Status.NOT_FOUND, "R", "m")).details) == 1

@@ -11,7 +11,7 @@ import pytest
 from tests.support.protocol.recorder import make_genesis
 from tests.unit.ui.test_health import VOTERS, statuses
 
-from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, Finding, Severity, check_expiry
+from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, DoctorFinding, Severity, check_expiry
 from replication.api.messages import Agreement, AgreementRow, Membership, VoterInfo
 from replication.protocol.schema.permits import VerdictValue
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
@@ -34,8 +34,8 @@ def test_faulty_voters_with_one_accuser_are_not_confirmed() -> None:
 
 @pytest.mark.parametrize("subject", ["node-4", "invented-{}"])
 def test_findings_for_viewers_omit_local_files_and_one_nodes_flood(subject: str) -> None:
-    flood = [Finding(Severity.CRITICAL, subject.format(number), "x" * 10_000, "") for number in range(100)]
-    real = Finding(Severity.WARNING, "node-2", "the node is unreachable", "")
+    flood = [DoctorFinding(Severity.CRITICAL, subject.format(number), "x" * 10_000, "") for number in range(100)]
+    real = DoctorFinding(Severity.WARNING, "node-2", "the node is unreachable", "")
     own = check_expiry(THIS_CLIENT, CertificateState(1, 1, "cannot write /private/tls"), 0)
     shown = checkup.for_viewers([*flood, real, *own], VOTERS)
     assert real in shown
@@ -45,9 +45,9 @@ def test_findings_for_viewers_omit_local_files_and_one_nodes_flood(subject: str)
 
 
 def test_findings_for_viewers_list_a_dead_node_before_other_warnings() -> None:
-    shadow = Finding(Severity.WARNING, "cluster", "shadow mode is on", "")
-    dead = Finding(Severity.WARNING, "node-2", "the node is unreachable", "")
-    critical = Finding(Severity.CRITICAL, "node-3", "the volume is full", "")
+    shadow = DoctorFinding(Severity.WARNING, "cluster", "shadow mode is on", "")
+    dead = DoctorFinding(Severity.WARNING, "node-2", "the node is unreachable", "")
+    critical = DoctorFinding(Severity.CRITICAL, "node-3", "the volume is full", "")
     assert checkup.for_viewers([shadow, dead, critical], VOTERS, ["node-2"]) == [critical, dead, shadow]
 
 
@@ -62,7 +62,7 @@ def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch
         client=SimpleNamespace(config=None),
     )
 
-    async def poll() -> checkup.Report | None:
+    async def poll() -> checkup.CheckupReport | None:
         shared = checkup.Checkup(cache)
         await asyncio.gather(*(shared.report() for _ in range(50)))
         return await shared.report()

@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor.checks import Availability, Finding, Severity
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.admin.doctor.doctor_outcomes import diagnose_refusals
 from replication.admin.doctor.doctor_permits import ProbeResult, diagnose_permits
 from replication.api.messages import (
     ClusterStatus,
     Counters,
+    LedgerRefusal,
     PermitHealth,
     PermitProblem,
     PolicyInfo,
     QuotaUsage,
-    Refusal,
     VoterState,
 )
 from replication.protocol.schema.records import VerdictCode
@@ -83,7 +83,7 @@ def problem(cause: str) -> ProbeResult:
 
 
 def refusal(operation: str, agent: str = "") -> ProbeResult:
-    return ProbeResult("", refusals=(Refusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", agent, agent),))
+    return ProbeResult("", refusals=(LedgerRefusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", agent, agent),))
 
 
 @pytest.mark.parametrize(
@@ -113,5 +113,5 @@ def test_availability_with_a_problem_at_one_two_and_three_voters_is_what_agents_
 
 def test_availability_counts_stopped_and_failing_voters_together() -> None:
     health = assess(VOTERS, statuses(*VOTERS[:3], down="node-4"))
-    failing = Finding(Severity.WARNING, "node-1", "", "", Availability.DEGRADED)
+    failing = DoctorFinding(Severity.WARNING, "node-1", "", "", Availability.DEGRADED)
     assert (health.availability([]), health.availability([failing])) == ("Degraded", "Impaired")

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from replication.api.messages import LimitUsage
-from replication.ui.console.pages.limits import Totals, combine
+from replication.ui.console.pages.limits import LimitUse, combine
 
 USAGE = LimitUsage("support.toml:refund", "refund: 1000 in 24h", ("support",), "deny", "1000", "900.5", "99.5")
-TOTALS = Totals("", Decimal("900.5"), Decimal("99.5"))
+TOTALS = LimitUse("", Decimal("900.5"), Decimal("99.5"))
 
 
 @pytest.mark.parametrize("correct", ["ab", "abc"])

@@ -44,7 +44,7 @@ from replication._util.times import host_time_ms
 from replication.api import messages
 from replication.api.client import ClientConfig, Endpoint
 from replication.api.client.transport import Transport
-from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Call
+from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Rpc
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import InternalServerError, PermitError, RemoteError, ReplicationError
 from replication.node.runtime import quotas
@@ -104,7 +104,7 @@ class Attacker:
         self._knowledge = Knowledge(process.rng)
         self._knowledge.learn({"action": sorted(RULES.actions), "target": [ACCOMPLICE, VICTIM], "name": HEAD_FILE})
 
-    def may_call(self, call: Call) -> bool:
+    def may_call(self, call: Rpc) -> bool:
         return self._role in call.roles and (self._config.prefer_sockets or not call.is_restricted)
 
     async def attack(self, goal: Goal) -> None:
@@ -127,7 +127,7 @@ class Attacker:
                 attempts = (partial(self._send_new, make, endpoint) for endpoint in self._config.endpoints)
                 await asyncio.gather(*(until_refused(attempt, bursts) for attempt in attempts))
 
-    def _floods(self, call: Call, goal: Goal) -> Iterator[tuple[Callable[[], Struct], int]]:
+    def _floods(self, call: Rpc, goal: Goal) -> Iterator[tuple[Callable[[], Struct], int]]:
         """Yield functions that make requests of one RPC, each with the greatest number of bursts."""
         if call.request is not messages.ProposeRequest:  # Nodes accept repeats, so these floods need a length.
             yield partial(self._request, call), 4
@@ -146,7 +146,7 @@ class Attacker:
         restriction = Restriction(deny=(name,)) if action == "restrict" else None
         return messages.ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
 
-    def _request(self, call: Call) -> Any:
+    def _request(self, call: Rpc) -> Any:
         fresh_name = self._knowledge.fresh_name
         if call.request is messages.ProposeGrantRequest and self._rng.random() < 0.8:
             grant = Grant(ACCOMPLICE, SENDING_TOOL, "to", f'"{fresh_name()}"', host_time_ms() + MAX_GRANT_MS // 2)
@@ -161,7 +161,7 @@ class Attacker:
         for endpoint in self._config.endpoints * (quotas.STREAMS.per_client + 1):
             self.process.start(self._send(idle_watch, endpoint, seconds=None))
 
-    async def _try_variations(self, call: Call) -> None:
+    async def _try_variations(self, call: Rpc) -> None:
         """Call an RPC until the nodes have accepted a few requests."""
         wanted = min(3, 1 + len(call.request.__struct_fields__))
         for _ in range(40 if self.may_call(call) else 1):
@@ -202,7 +202,7 @@ class Attacker:
             self._grants += [item.id for item in response.items if item.grant and item.approved]
 
 
-def _is_read(call: Call) -> bool:
+def _is_read(call: Rpc) -> bool:
     return Role.VIEWER in call.roles and call.request is not messages.SubmitStatementRequest
 
 
@@ -214,7 +214,7 @@ class ExecutorAttacker(Attacker):
         if isinstance(response, messages.ProposalPage):
             self._knowledge.learn([item.digest for item in response.items if item.approved], "proposal")
 
-    def _request(self, call: Call) -> Any:
+    def _request(self, call: Rpc) -> Any:
         if call.request is not messages.ReportExecutionRequest or self._rng.random() < 0.2:
             return super()._request(call)
         key = SigningKey.load(self._cluster.directory / "executors" / EXECUTOR / "signing.pem")

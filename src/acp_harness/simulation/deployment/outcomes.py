@@ -35,7 +35,7 @@ from acp_harness.simulation.deployment.cluster import (
     Cluster,
 )
 from agent_consensus.results import AgentStatus
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import DoctorFinding, Severity
 from replication.api.client import AsyncClient
 from replication.api.messages import CallKey, FindCallsRequest
 from replication.enforcer.gate.gate import GateResult
@@ -213,9 +213,9 @@ class Outcomes:
 
     # -------------------------------------------------------------------------------------------------------- commands
 
-    def _doctor(self) -> list[Finding]:
+    def _doctor(self) -> list[DoctorFinding]:
         output = self._cluster.acp("doctor", "--dir", self._cluster.directory)
-        findings = json.decode(output, type=list[Finding])
+        findings = json.decode(output, type=list[DoctorFinding])
         return [finding for finding in findings if finding.severity is Severity.CRITICAL]
 
     def _repair_clock(self) -> None:

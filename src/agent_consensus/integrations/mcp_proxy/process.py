@@ -13,7 +13,7 @@ from typing import Final
 
 from agent_consensus.client import PermitClient
 from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES, MAX_SERVER_LINE_BYTES
-from agent_consensus.integrations.mcp_proxy.proxy import McpProxy, ProxySettings, Streams
+from agent_consensus.integrations.mcp_proxy.proxy import McpProxy, MessageStreams, ProxySettings
 
 EXIT_SECONDS: Final = 5.0
 """The time for the server to finish its requests and exit after the client has closed stdin."""
@@ -59,7 +59,7 @@ async def run_proxy(
 @asynccontextmanager
 async def _server_process(
     command: Sequence[str], environment: Mapping[str, str]
-) -> AsyncIterator[tuple[asyncio.subprocess.Process, Streams]]:
+) -> AsyncIterator[tuple[asyncio.subprocess.Process, MessageStreams]]:
     """Start the server in its own process group.
 
     The pipes are not asyncio's own, because `Process.wait` would then wait for any descendant that keeps them open.
@@ -83,7 +83,7 @@ async def _server_process(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), outgoing
         )
         try:
-            yield process, Streams(reader, asyncio.StreamWriter(writing, protocol, None, loop))
+            yield process, MessageStreams(reader, asyncio.StreamWriter(writing, protocol, None, loop))
         finally:
             reading.close()
             if not writing.is_closing() or writing.get_write_buffer_size():
@@ -108,7 +108,7 @@ def _signal_group(process: asyncio.subprocess.Process, number: signal.Signals) -
 
 
 @asynccontextmanager
-async def _standard_streams() -> AsyncIterator[Streams]:
+async def _standard_streams() -> AsyncIterator[MessageStreams]:
     """Return streams for stdin and stdout.
 
     Two threads copy the bytes, because asyncio supports neither files nor /dev/null, and would make descriptors that
@@ -120,7 +120,7 @@ async def _standard_streams() -> AsyncIterator[Streams]:
     threading.Thread(target=_copy_from_stdin, args=(far,), daemon=True).start()
     reader, writer = await asyncio.open_connection(sock=near, limit=MAX_CLIENT_LINE_BYTES)
     try:
-        yield Streams(reader, writer)
+        yield MessageStreams(reader, writer)
     finally:
         with suppress(OSError):
             writer.write_eof()

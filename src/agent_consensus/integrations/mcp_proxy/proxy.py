@@ -50,7 +50,7 @@ _UNJUDGED_SERVER_METHODS: Final = frozenset({"ping", "roots/list", "tasks/list",
 """The server's requests whose responses carry no values for a tool."""
 
 
-class Streams(NamedTuple):
+class MessageStreams(NamedTuple):
     """The two directions of the connection to the client or to the server."""
 
     reader: asyncio.StreamReader
@@ -91,14 +91,14 @@ class ProxySettings:
 
 
 @dataclass
-class _Waiting:
+class _WaitingMessage:
     """A message that waits for a permit."""
 
     task: asyncio.Task[None]
     call: ToolCall | None = None
 
 
-class _Round(NamedTuple):
+class _InputRound(NamedTuple):
     """One forwarded round of a tool call that may ask for input."""
 
     call_digest: bytes
@@ -108,7 +108,9 @@ class _Round(NamedTuple):
 class McpProxy:
     """Relays the messages of one client and one server, and enforces holds and permits."""
 
-    def __init__(self, permits: PermitClient, settings: ProxySettings, client: Streams, server: Streams) -> None:
+    def __init__(
+        self, permits: PermitClient, settings: ProxySettings, client: MessageStreams, server: MessageStreams
+    ) -> None:
         self._settings = settings
         self._client = client
         self._server = server
@@ -116,8 +118,8 @@ class McpProxy:
         self._waiter = _mcp.CallWaiter(permits, settings.wait_seconds)
         self._conversation = settings.conversation or secrets.token_hex(16)
         self._tasks = asyncio.TaskGroup()
-        self._waiting: dict[str, _Waiting] = {}
-        self._forwarded: dict[str, tuple[Message, _Round | None]] = {}
+        self._waiting: dict[str, _WaitingMessage] = {}
+        self._forwarded: dict[str, tuple[Message, _InputRound | None]] = {}
         self._inputs_by_state: dict[bytes, list[Message]] = {}
         self._server_requests: dict[str, Message] = {}
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
@@ -237,7 +239,7 @@ class McpProxy:
         except PermitError as error:
             self._server.send(messages.refusal(request, error))
 
-    def _forward(self, request: Message, this_round: _Round | None = None) -> None:
+    def _forward(self, request: Message, this_round: _InputRound | None = None) -> None:
         _mcp.remember(self._forwarded, messages.id_key(request), (request, this_round))
         self._server.send(request)
 
@@ -249,7 +251,7 @@ class McpProxy:
             work.close()
             raise PermitUnavailableError(f"{MAX_WAITING} requests are already waiting for permits. Try again later.")
         task = self._tasks.create_task(work, name=key)
-        self._waiting[key] = _Waiting(task)
+        self._waiting[key] = _WaitingMessage(task)
         task.add_done_callback(lambda _: self._waiting.pop(key))
 
     def _cancel(self, sender: str, notification: Message) -> bool:
@@ -292,7 +294,7 @@ class McpProxy:
         await self._admit(params["name"], arguments | inputs, params)
         self._forward(request | {"params": params}, this_round)
 
-    def _round(self, params: Message) -> _Round:
+    def _round(self, params: Message) -> _InputRound:
         """Return the input that the client has supplied for a call, in this round and in earlier rounds.
 
         The server keeps earlier input in `requestState`, which voters cannot read. The proxy therefore accepts only a
@@ -306,7 +308,7 @@ class McpProxy:
         if earlier is None:
             raise InvalidToolCallError("The server did not return this requestState for this call. Repeat the call.")
         responses = params.get("inputResponses")
-        return _Round(call_digest, [*earlier, responses] if responses else earlier)
+        return _InputRound(call_digest, [*earlier, responses] if responses else earlier)
 
     async def _judge_response(self, request: Message, response: Message) -> None:
         params = request.get("params")

@@ -87,7 +87,7 @@ class Availability(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DoctorFinding:
     """A problem that `acp doctor` detected, with advice on how to fix it.
 
     Attributes:
@@ -130,8 +130,8 @@ class CertificateState:
         )
 
 
-_critical = partial(Finding, Severity.CRITICAL)
-_warning = partial(Finding, Severity.WARNING)
+_critical = partial(DoctorFinding, Severity.CRITICAL)
+_warning = partial(DoctorFinding, Severity.WARNING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +180,7 @@ def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list
     return {node: sorted({other for other in sizes.values() if 0 < other < size}) for node, size in sizes.items()}
 
 
-def diagnose(observed: Observations) -> list[Finding]:
+def diagnose(observed: Observations) -> list[DoctorFinding]:
     """Run all health checks and return the findings, critical findings first."""
     findings = [*_check_reachability(observed), *_check_tls_expiry(observed)]
     if observed.statuses:
@@ -204,11 +204,11 @@ def diagnose(observed: Observations) -> list[Finding]:
     return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
 
 
-def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
+def _check_shadow_mode(observed: Observations) -> Iterator[DoctorFinding]:
     if agents := shadow_agents(observed.statuses.values()):
         nodes = sorted(node for node, status in observed.statuses.items() if shadow_agents([status]))
         names = _name_files(agents)
-        yield Finding(
+        yield DoctorFinding(
             Severity.WARNING,
             "cluster",
             f"shadow mode is on for {names} at {', '.join(nodes)}: the policy blocks none of those tool calls",
@@ -220,9 +220,9 @@ def _name_files(agents: Sequence[str]) -> str:
     return ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
 
 
-def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
     """List the operator's exceptions to the invariant "No single party"."""
-    note = partial(Finding, Severity.NOTE, "cluster")
+    note = partial(DoctorFinding, Severity.NOTE, "cluster")
     if not cluster.f:
         # Two or three voters sign a permit in pairs, but one trust domain and one voter's report count as f + 1.
         risk = (
@@ -255,7 +255,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
         )
 
 
-def _check_revocation_lists(observed: Observations) -> Iterator[Finding]:
+def _check_revocation_lists(observed: Observations) -> Iterator[DoctorFinding]:
     nodes = group_by_key((status.revocation_digest, node) for node, status in sorted(observed.statuses.items()))
     if len(nodes) > 1:
         groups = (f"{'one list' if digest else 'no list'} on {', '.join(names)}" for digest, names in nodes.items())
@@ -266,7 +266,7 @@ def _check_revocation_lists(observed: Observations) -> Iterator[Finding]:
         )
 
 
-def _check_volumes(observed: Observations) -> Iterator[Finding]:
+def _check_volumes(observed: Observations) -> Iterator[DoctorFinding]:
     for node, status in observed.statuses.items():
         if status.volume_shortfall_bytes:
             yield _warning(
@@ -277,9 +277,9 @@ def _check_volumes(observed: Observations) -> Iterator[Finding]:
             )
 
 
-def _check_reachability(observed: Observations) -> Iterator[Finding]:
+def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
     for node, problem in observed.failures.items():
-        yield Finding(
+        yield DoctorFinding(
             Severity.WARNING if observed.statuses else Severity.CRITICAL,
             node,
             f"the node is unreachable: {problem}",
@@ -291,7 +291,7 @@ def _check_reachability(observed: Observations) -> Iterator[Finding]:
         )
 
 
-def _check_progress(observed: Observations) -> Iterator[Finding]:
+def _check_progress(observed: Observations) -> Iterator[DoctorFinding]:
     """Report nodes that have stalled votes or missing evidence.
 
     A faulty coordinator can cause these problems even while all nodes are connected and blocks are being committed.
@@ -312,7 +312,7 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
             yield _critical(node, f"the node cannot vote because evidence is missing: {waiting}", advice)
 
 
-def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
     """Warn if one key is pinned at more than f voters, or if f keys can cast the votes of a quorum.
 
     The search for f keys is a greedy set cover: it has no false positives, but it may miss a combination.
@@ -344,7 +344,7 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
         )
 
 
-def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
     """Report the groups that have too few enrolled approvers or trust domains."""
     if observed.approvers is not None:
         for blocked in blocked_groups(
@@ -353,7 +353,7 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
             yield _warning(blocked.subject, blocked.message, blocked.advice)
 
 
-def _check_quorum(overview: ClusterOverview) -> Iterator[Finding]:
+def _check_quorum(overview: ClusterOverview) -> Iterator[DoctorFinding]:
     status = overview.status
     if not overview.can_decide:
         yield _critical(
@@ -390,7 +390,7 @@ def _quorum_advice(overview: ClusterOverview) -> str:
     )
 
 
-def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[Finding]:
+def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[DoctorFinding]:
     """Check the cluster ID, block height, signing state, clock and version that each node reports."""
     newest = max((voter.height for voter in overview.voters), default=0)
     for node, status in observed.statuses.items():
@@ -450,7 +450,7 @@ def _own_states(statuses: Mapping[str, ClusterStatus]) -> dict[str, VoterState]:
     return {node: state for node, state in states.items() if state is not None}
 
 
-def _check_audit_logs(observed: Observations) -> Iterator[Finding]:
+def _check_audit_logs(observed: Observations) -> Iterator[DoctorFinding]:
     """Report nodes whose audit logs conflict with each other, once for each pair of nodes."""
     hashes_by_size: dict[int, dict[str, str]] = defaultdict(dict)
     for node, state in _own_states(observed.statuses).items():
@@ -480,7 +480,7 @@ def _check_audit_logs(observed: Observations) -> Iterator[Finding]:
         )
 
 
-def _divergence(size: int, heads_by_node: Mapping[str, str]) -> Finding:
+def _divergence(size: int, heads_by_node: Mapping[str, str]) -> DoctorFinding:
     heads = group_by_key((head, node) for node, head in heads_by_node.items())
     groups = "; ".join(f"{', '.join(nodes)}: {head[:16]}" for head, nodes in heads.items())
     return _critical(
@@ -494,7 +494,7 @@ def _divergence(size: int, heads_by_node: Mapping[str, str]) -> Finding:
     )
 
 
-def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
+def _check_tls_expiry(observed: Observations) -> Iterator[DoctorFinding]:
     for node, status in observed.statuses.items():
         state = CertificateState(status.certificate_expires_ms, status.certificate_lifetime_ms, status.renewal_error)
         yield from check_expiry(node, state, observed.requested_ms)
@@ -502,7 +502,7 @@ def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
         yield from check_expiry(THIS_CLIENT, observed.client_certificate, observed.requested_ms)
 
 
-def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[Finding]:
+def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[DoctorFinding]:
     """Report a TLS certificate that cannot renew itself, has expired, or is near the end of its lifetime."""
     left = (state.expires_ms - now_ms) / 1000
     warning = expiry_warning_seconds(state.lifetime_ms / 1000)
@@ -512,12 +512,12 @@ def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[F
     when = f"expires in {describe_seconds(left)}" if left > 0 else f"expired {describe_seconds(-left)} ago"
     if state.renewal_error:
         message = f"the TLS certificate {when}, and cannot renew itself: {state.renewal_error[:1000].rstrip('.')}"
-        yield Finding(severity, owner, message, "Fix the cause. The renewal is retried automatically.")
+        yield DoctorFinding(severity, owner, message, "Fix the cause. The renewal is retried automatically.")
     else:
-        yield Finding(severity, owner, f"the TLS certificate {when}", RENEWAL_ADVICE)
+        yield DoctorFinding(severity, owner, f"the TLS certificate {when}", RENEWAL_ADVICE)
 
 
-def _check_membership(observed: Observations) -> Iterator[Finding]:
+def _check_membership(observed: Observations) -> Iterator[DoctorFinding]:
     """Report approved voters that have not joined, and voters that equivocated."""
     if observed.membership is None:
         return
@@ -546,7 +546,7 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
             )
 
 
-def _check_activity(observed: Observations) -> Iterator[Finding]:
+def _check_activity(observed: Observations) -> Iterator[DoctorFinding]:
     recent = sum(abs(observed.requested_ms - at) < HOUR_MS for at in observed.view_changes_ms)
     if recent >= VIEW_CHANGE_WARNING_COUNT:
         yield _warning(

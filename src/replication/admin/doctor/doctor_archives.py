@@ -9,7 +9,7 @@ from typing import Final
 
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import DoctorFinding, Severity
 from replication.api.messages import ArchiveHealth
 from replication.node.storage.archives import parse_archives
 
@@ -17,7 +17,7 @@ WARNING_DAYS: Final = 31
 """The time before an archive directory is full at which the doctor warns."""
 
 
-def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0) -> Iterator[Finding]:
+def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0) -> Iterator[DoctorFinding]:
     """Report the archive directories that are unusable, will soon be full, have gaps or keep expired evidence.
 
     An unusable directory is critical if fewer than `quorum` of the directories are usable.
@@ -27,9 +27,9 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
         if health.problem:
             problem, _, advice = health.problem.rpartition(". ")
             severity = Severity.CRITICAL if is_stalled else Severity.WARNING
-            yield Finding(severity, node, f"the node approves no checkpoint. {problem}", advice)
+            yield DoctorFinding(severity, node, f"the node approves no checkpoint. {problem}", advice)
         elif health.days_left is not None and health.days_left <= WARNING_DAYS:
-            yield Finding(
+            yield DoctorFinding(
                 Severity.WARNING,
                 node,
                 f"at the current rate, {health.directory} is full in {pluralize(health.days_left, 'day')}",
@@ -38,12 +38,12 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
         if health.damaged:
             files = ", ".join(str(Path(health.directory, name)) for name in health.damaged)
             advice = "Make each file readable for the node's user, or replace it with another voter's copy."
-            yield Finding(Severity.WARNING, node, f"these archives are damaged or unreadable: {files}", advice)
+            yield DoctorFinding(Severity.WARNING, node, f"these archives are damaged or unreadable: {files}", advice)
         if filling := _filling(node, directories):
             blocks = ", ".join(f"{gap.first} to {gap.last}" for gap in health.gaps)
-            yield Finding(Severity.WARNING, node, f"the node's archives lack the blocks {blocks}", filling)
+            yield DoctorFinding(Severity.WARNING, node, f"the node's archives lack the blocks {blocks}", filling)
         if health.expired:
-            yield Finding(
+            yield DoctorFinding(
                 Severity.WARNING,
                 node,
                 f"evidence in the oldest {pluralize(health.expired, 'archive')} in {health.directory} has outlived "

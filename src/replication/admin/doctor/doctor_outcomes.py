@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from replication.admin.doctor.checks import Availability, Finding, Severity
-from replication.api.messages import ClusterStatus, Refusal
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
+from replication.api.messages import ClusterStatus, LedgerRefusal
 from replication.enforcer.errors import StatusListUnusableError
 from replication.enforcer.gate.cache import ahead_error
 from replication.errors import ReplicationError
@@ -37,7 +37,7 @@ _ADVICE_BY_REASON: Final[Mapping[str, str]] = {
 }
 
 
-def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) -> Iterator[Finding]:
+def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: int) -> Iterator[DoctorFinding]:
     """Report what the voters cannot propose.
 
     A finding is critical if a commit quorum refuses, because the remaining voters may be faulty. It stays a warning if
@@ -47,7 +47,7 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) ->
         refusals: The refusals that each voter reported.
         quorum: The size of a commit quorum.
     """
-    groups = defaultdict[tuple[str, str, str], dict[str, Refusal]](dict)
+    groups = defaultdict[tuple[str, str, str], dict[str, LedgerRefusal]](dict)
     for node, reported in sorted(refusals.items()):
         for refusal in reported:
             groups[refusal.operation, refusal.client, refusal.agent][node] = refusal
@@ -56,7 +56,7 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) ->
         is_own_quota = bool(agent if operation == Operation.REVIEWS else client)
         party = f" for {agent}" * bool(agent) + f" from {client}" * bool(client)
         causes = {refusal.reason: refusal.message.partition(". ")[0] for refusal in by_node.values()}
-        yield Finding(
+        yield DoctorFinding(
             Severity.CRITICAL if len(refusing) >= quorum and not is_own_quota else Severity.WARNING,
             ", ".join(by_node),
             f"{operation}{party} are refused: {'; '.join(causes.values())}",
@@ -68,17 +68,17 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) ->
         )
 
 
-def unusable_status_list(source: str, error: ReplicationError, advice: str) -> Finding:
+def unusable_status_list(source: str, error: ReplicationError, advice: str) -> DoctorFinding:
     """Return the finding for a source whose status list a gate rejects with `error`."""
     if isinstance(error, StatusListUnusableError) and error.cause == "ahead":
         problem, _, fix = str(error).partition(". ")
         message = f"block time is ahead of the clock, so gates block all agents: {problem}"
-        return Finding(Severity.CRITICAL, source, message, f"{fix}.")
+        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.")
     message = f"gates that use only this source are blocking all agents: {error}"
-    return Finding(Severity.CRITICAL, source, message, advice)
+    return DoctorFinding(Severity.CRITICAL, source, message, advice)
 
 
-def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[Finding]:
+def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[DoctorFinding]:
     """Check the age that each node reports for its status list. Without the genesis file, no list can be verified."""
     for node, status in statuses.items():
         age_ms = status.status_list_age_ms

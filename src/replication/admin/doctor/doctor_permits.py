@@ -12,10 +12,10 @@ from typing import Final
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
 from replication._util.grouping import group_by_key
-from replication.admin.doctor.checks import Availability, Finding, Severity
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
-from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage, Refusal
+from replication.api.messages import LedgerRefusal, PermitHealth, PermitProbe, PermitProblem, QuotaUsage
 from replication.node.permits.core.permit_evaluator import Problem
 from replication.node.permits.verdicts.verdict_keeper import REPLACED_FILE
 from replication.protocol.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
@@ -76,7 +76,7 @@ class ProbeResult:
     failure: str
     health: PermitHealth | None = None
     answer: str = ""
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[LedgerRefusal, ...] = ()
     code: VerdictCode | None = None
 
 
@@ -111,7 +111,7 @@ def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
     ]
 
 
-def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator[Finding]:
+def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator[DoctorFinding]:
     """Report failed probes, full quotas and recent problems.
 
     Args:
@@ -120,7 +120,7 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
     """
     passed = sum(not probe.failure for probe in probes.values())
     if passed < quorum:
-        yield Finding(
+        yield DoctorFinding(
             Severity.CRITICAL,
             "cluster",
             f"no permit can be issued: {passed} voters passed the permit probe (quorum: {quorum})",
@@ -131,34 +131,34 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
         if probe.failure:
             _, advice = _PROBLEMS.get(probe.code or "", ("", "Read the node's log."))
             message = f"the permit probe failed: {probe.failure.rstrip('.')}"
-            yield Finding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
         elif probe.code is VerdictCode.POLICY_FAILED:
             advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
             message = f"the policy failed on the probe: {probe.answer}"
-            yield Finding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
     healths = {node: probe.health for node, probe in probes.items() if probe.health is not None}
     yield from diagnose_archives({node: health.archives for node, health in healths.items() if health.archives}, quorum)
 
 
-def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
+def _check_health(node: str, health: PermitHealth) -> Iterator[DoctorFinding]:
     for usage in health.quotas:
         if usage.quota in _QUOTAS and usage.used >= FULL_RATIO * usage.limit:
             name, advice = _QUOTAS[usage.quota]
             message = f"{name} is {100 * usage.used // usage.limit}% full{_owner('largest user', usage)}"
-            yield Finding(Severity.WARNING, node, message, advice)
+            yield DoctorFinding(Severity.WARNING, node, message, advice)
     for problem in health.problems:
         if problem.cause == Problem.LOG_REPLACED:
             message = "the node has replaced its damaged verdict log, and has lost its earlier verdicts"
             advice = f"Check the node's disk. Then delete data/{REPLACED_FILE} in its directory to clear this warning."
-            yield Finding(Severity.WARNING, node, message, advice)
+            yield DoctorFinding(Severity.WARNING, node, message, advice)
         # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
         if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             impact = Availability.HEALTHY if problem.cause in set(Problem) else Availability.DEGRADED
-            yield Finding(Severity.WARNING, node, message, advice, impact)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, impact)
 
 
 def _owner(label: str, item: QuotaUsage | PermitProblem) -> str:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from replication._util.grouping import group_by_key
-from replication.admin.doctor.checks import Availability, Finding, Severity
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.api.messages import PolicyInfo
 from replication.policy.settings import PolicyKind
 
@@ -24,7 +24,7 @@ def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
     return [f"Checks of {', '.join(nodes)}: {checks}" for checks, nodes in groups.items()]
 
 
-def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[DoctorFinding]:
     """Warn if so few voters decide automatically that every call needs approvers, now or after up to f faults.
 
     The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design,
@@ -44,10 +44,10 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
             f"Give at least {needed} voters a policy that is not manual, and run acp policy reload. If one "
             f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
         )
-        yield Finding(Severity.WARNING, "cluster", message, advice)
+        yield DoctorFinding(Severity.WARNING, "cluster", message, advice)
 
 
-def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[DoctorFinding]:
     """Report checks and limits that too few voters have, and policy files that differ.
 
     Args:
@@ -62,7 +62,7 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     unknown = max(voters - len(policies), 0)
     too_few = {check: ", ".join(nodes) for check, nodes in runners.items() if len(nodes) + unknown < quorum}
     for nodes, checks in _group(too_few).items():
-        yield Finding(
+        yield DoctorFinding(
             Severity.WARNING,
             "cluster",
             f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
@@ -74,11 +74,11 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
     if len(policies) - len(alone) < quorum <= len(policies):
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
-        yield Finding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED)
+        yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED)
     digests = {node: policy.digest for node, policy in policies.items() if policy.kind == PolicyKind.FILE}
     if len(groups := _group(digests)) > 1:
         listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
-        yield Finding(Severity.WARNING, "cluster", f"the voters run different policies: {listed}", _ADVICE)
+        yield DoctorFinding(Severity.WARNING, "cluster", f"the voters run different policies: {listed}", _ADVICE)
 
 
 def _group(values: Mapping[str, str]) -> dict[str, list[str]]:

@@ -52,7 +52,7 @@ MAX_RECOVERY_BYTES: Final = MAX_GENESIS_BYTES * 3 // 4
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class RecoverySource:
     """The verified content of one backup, node directory or status list directory.
 
     Attributes:
@@ -83,7 +83,7 @@ class PreparedRecovery:
     """The result of a recovery. `sources` are sorted newest first, and the first one supplies the status list."""
 
     recovery: Recovery
-    sources: Sequence[Source]
+    sources: Sequence[RecoverySource]
 
 
 def claimed_genesis(paths: Sequence[Path]) -> tuple[Path, Genesis]:
@@ -138,7 +138,7 @@ def prepare_recovery(
 def _prepare(
     paths: Sequence[Path], genesis: Genesis, draft: Path, rules: ClusterRules | None, pin: str
 ) -> PreparedRecovery:
-    sources: list[Source] = []
+    sources: list[RecoverySource] = []
     log = genesis_header(genesis)
     for path in (part for given in paths for part in _parts(given)):
         if (path / HEAD_FILE).exists():
@@ -190,7 +190,7 @@ def _parts(path: Path) -> list[Path]:
     return parts
 
 
-def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -> Source:
+def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -> RecoverySource:
     """Verify the audit log of a backup or a node, and export it if it is longer than the log exported so far."""
     scratch = draft / "scratch"
     scratch.mkdir()
@@ -211,10 +211,10 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
             with atomic_write(draft / OLD_LOG_FILE, RecoveryError, private=True) as stream:
                 stream.writelines(export_lines(store))
     shutil.rmtree(scratch)
-    return Source(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
+    return RecoverySource(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
 
 
-def _read_status_list(path: Path, genesis: Genesis) -> Source:
+def _read_status_list(path: Path, genesis: Genesis) -> RecoverySource:
     cache = StatusListCache(path)
     head = read_head(cache.read(HEAD_FILE))
     epochs = EpochChain.read(cache.read(file_name("epochs", head.epochs)), genesis)
@@ -222,7 +222,7 @@ def _read_status_list(path: Path, genesis: Genesis) -> Source:
     items = list(_items(cache, read_digests(cache.read(file_name("digests", report.root)))))
     header = genesis_header(genesis) if head.commit is None else head.commit.record.header
     time_ms = report.time_ms or header.time_ms  # A list that a clock repair has voided still has the right holds.
-    return Source(path, epochs, header, time_ms, items, has_log=False)
+    return RecoverySource(path, epochs, header, time_ms, items, has_log=False)
 
 
 def _items(cache: StatusListCache, digests: Iterable[str]) -> Iterator[Item]:
@@ -237,7 +237,7 @@ def _items(cache: StatusListCache, digests: Iterable[str]) -> Iterator[Item]:
             yield from content
 
 
-def _merge_epochs(sources: Sequence[Source], paths: Sequence[Path], genesis: Genesis) -> EpochChain:
+def _merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genesis: Genesis) -> EpochChain:
     """Return all epochs that any source proves, and raise `RecoveryError` if two proofs conflict."""
     chains = [(source.path, source.epochs) for source in sources]
     for directory in sorted(filter(Path.is_dir, {*paths, *(source.path for source in sources)})):
@@ -253,9 +253,9 @@ def _merge_epochs(sources: Sequence[Source], paths: Sequence[Path], genesis: Gen
     return longest
 
 
-def _check_sources(sources: Sequence[Source], epochs: EpochChain) -> None:
+def _check_sources(sources: Sequence[RecoverySource], epochs: EpochChain) -> None:
     """Check that the sources fit the merged epochs and each other, and that the newest is from the latest epoch."""
-    by_height: dict[int, Source] = {}
+    by_height: dict[int, RecoverySource] = {}
     for source in sources:
         header = source.header
         other = by_height.setdefault(header.height, source)
@@ -279,7 +279,7 @@ def _check_sources(sources: Sequence[Source], epochs: EpochChain) -> None:
         )
 
 
-def _predecessor(newest: Source, log: Header) -> Predecessor:
+def _predecessor(newest: RecoverySource, log: Header) -> Predecessor:
     listed = sorted((item for item in newest.items if isinstance(item, Hold)), key=lambda hold: hold.number)
     holds = tuple(CarriedHold(hold.action, hold.target, hold.proposal_id, hold.restriction) for hold in listed)
     enrolled = sorted((item for item in newest.items if isinstance(item, Approver)), key=lambda item: item.name)

@@ -33,7 +33,7 @@ from replication.admin.issuer.directory import CLIENT_NAME, IssuerDirectory, Iss
 from replication.admin.issuer.founding import draft_genesis
 from replication.admin.issuer.kubernetes import fetch_keys
 from replication.admin.issuer.messages import holder_key, is_member
-from replication.admin.issuer.registry import Grant, Record, Registry, Workload, create_registry
+from replication.admin.issuer.registry import NameRecord, Registry, TokenRecord, Workload, create_registry
 from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, SECRET_BYTES, Charter, Token, token_command
 from replication.errors import CallerError, NotFoundError
 from replication.protocol.crypto import pki
@@ -203,7 +203,7 @@ def create(directory: IssuerDirectory, plan: IssuerPlan, delegation: Delegation 
         if delegation.genesis:
             write_file(directory.genesis_file, delegation.genesis)
         for name, role in delegation.holders.items():
-            registry.put(Record(name, role, is_offline=True))
+            registry.put(NameRecord(name, role, is_offline=True))
     write_file(directory.settings_file, encode_pretty(IssuerSettings(plan.address, plan.lifetime_ms, charter)))
     return True
 
@@ -310,7 +310,7 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
     """
     founders = directory.settings().charter.founders
     with directory.registry(writes=True) as registry:
-        record = registry.get(token.name) or Record(token.name, token.role)
+        record = registry.get(token.name) or NameRecord(token.name, token.role)
         role = founders.get(token.name, record.role) if directory.genesis() is None else record.role
         if role is not token.role:
             raise IssuerError(f"The name {token.name} has the role {role.value}. Choose another name.")
@@ -322,8 +322,8 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
                 f"joins, run: {token_command(role, token.name, token.agents)} --replace"
             )
         if directory.genesis() is None:  # The genesis file must not get a key that the operator is replacing.
-            record = Record(token.name, token.role)
-        grant = Grant(token.lookup_key, token.digest, token.expires_ms, token.agents, may_replace)
+            record = NameRecord(token.name, token.role)
+        grant = TokenRecord(token.lookup_key, token.digest, token.expires_ms, token.agents, may_replace)
         registry.put(replace(record, grant=grant))
 
 
@@ -346,7 +346,7 @@ def register_workload(
     if not draft.cluster:
         raise IssuerError("The cluster does not exist yet. Repeat the command when all founders have joined.")
     asyncio.run(fetch_keys(workload.oidc_url))  # A wrong URL must fail here, and not in every pod.
-    record = Record(draft.name, draft.role, agents=draft.agents, workload=workload)
+    record = NameRecord(draft.name, draft.role, agents=draft.agents, workload=workload)
     with directory.registry(writes=True) as registry:
         current = registry.get(draft.name) or record
         if current.role is not record.role:
@@ -359,7 +359,7 @@ def register_workload(
     return replace(draft, secret=b"", expires_ms=0)
 
 
-def readmit(directory: IssuerDirectory, name: str, key: str) -> Record:
+def readmit(directory: IssuerDirectory, name: str, key: str) -> NameRecord:
     """Allow the key with the digest `key` to use the used token of `name`, and return the name's record.
 
     Raises:
@@ -379,7 +379,7 @@ def readmit(directory: IssuerDirectory, name: str, key: str) -> Record:
     return record
 
 
-def remove(directory: IssuerDirectory, name: str) -> Record:
+def remove(directory: IssuerDirectory, name: str) -> NameRecord:
     """Delete the record of a name, which ends its renewals and invalidates its token, and return that record.
 
     Raises:
@@ -415,7 +415,7 @@ def superseded_certificates(directory: IssuerDirectory) -> dict[str, list[str]]:
     )
 
 
-def _require_record(directory: IssuerDirectory, registry: Registry, name: str) -> Record:
+def _require_record(directory: IssuerDirectory, registry: Registry, name: str) -> NameRecord:
     record = registry.get(name) if is_voter_id(name) else None
     if record is None:
         raise NotFoundError(

@@ -31,9 +31,9 @@ from replication.admin.errors import (
 )
 from replication.admin.issuer import founding
 from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.membership import Membership, next_change
+from replication.admin.issuer.membership import MembershipKeeper, next_change
 from replication.admin.issuer.messages import Admission, Pending, holder_key, is_member, member_named
-from replication.admin.issuer.registry import Grant, Record, Registry
+from replication.admin.issuer.registry import NameRecord, Registry, TokenRecord
 from replication.admin.issuer.tokens import Token, token_command
 from replication.admin.issuer.workloads import Pod, Workloads
 from replication.api.client import Endpoint
@@ -76,15 +76,15 @@ class Issuer:
         self._lifetime_ms = lifetime_ms or self.settings.lifetime_ms
         self.workloads = Workloads(directory, self._lifetime_ms)
         self._endpoints = endpoints
-        self._membership: Membership | None = None
+        self._membership: MembershipKeeper | None = None
         interval_seconds = min(self._lifetime_ms / 1000 / CERTIFICATE_BURST, MAX_CERTIFICATE_INTERVAL_SECONDS)
         self._certificates = RateLimiter(1 / interval_seconds, CERTIFICATE_BURST)
         self._applications = RateLimiter(APPLICATIONS_PER_SECOND, APPLICATION_BURST)
 
-    def membership(self, genesis: Genesis) -> Membership:
+    def membership(self, genesis: Genesis) -> MembershipKeeper:
         """Return the membership of the founded cluster."""
         if self._membership is None:
-            self._membership = Membership(self.directory, genesis, self._endpoints)
+            self._membership = MembershipKeeper(self.directory, genesis, self._endpoints)
         return self._membership
 
     def check_application(self, token: Token, raw_request: bytes) -> JoinRequest:
@@ -161,7 +161,7 @@ class Issuer:
             with suppress(IssuerUnavailableError):
                 await membership.refresh()
 
-    def _bind(self, token: Token, request: JoinRequest, *, was_founded: bool) -> Record | None:
+    def _bind(self, token: Token, request: JoinRequest, *, was_founded: bool) -> NameRecord | None:
         """Make the host the holder of the token's name, and return the new record, or None if the host must retry."""
         with self.directory.registry(writes=True) as registry:
             record, grant = _look_up(registry, token)
@@ -183,19 +183,21 @@ class Issuer:
             _log.info("%s %s used its token with the key %s", request.role.value, request.name, holder_key(request))
         return bound
 
-    def _succeed(self, record: Record, grant: Grant, genesis: Genesis | None) -> Record:
+    def _succeed(self, record: NameRecord, grant: TokenRecord, genesis: Genesis | None) -> NameRecord:
         """Return the record of a name's next holder.
 
         If the previous holder is a member, it can still renew its TLS certificate until the voters replace it.
         """
-        successor = Record(record.name, record.role, grant, agents=grant.agents)
+        successor = NameRecord(record.name, record.role, grant, agents=grant.agents)
         if genesis is None:
             return successor
         epoch = self.membership(genesis).epochs.latest
         is_sitting = record.request is not None and is_member(epoch, record.request)
         return replace(successor, epoch=epoch.number, predecessor=record.request if is_sitting else record.predecessor)
 
-    def _check_member(self, registry: Registry, genesis: Genesis | None, request: JoinRequest, grant: Grant) -> None:
+    def _check_member(
+        self, registry: Registry, genesis: Genesis | None, request: JoinRequest, grant: TokenRecord
+    ) -> None:
         """Raise `JoinConflictError` unless a node or an executor can become a member as it requests."""
         charter = self.settings.charter
         try:
@@ -208,7 +210,7 @@ class Issuer:
                 f"{request.name} cannot join: {error.__cause__ or error}. Correct this, and use the same token again."
             ) from error
 
-    def _check_change(self, genesis: Genesis, request: JoinRequest, grant: Grant) -> None:
+    def _check_change(self, genesis: Genesis, request: JoinRequest, grant: TokenRecord) -> None:
         epoch = self.membership(genesis).epochs.latest
         change = next_change(epoch, request)
         if change is None:
@@ -221,7 +223,7 @@ class Issuer:
             )
         apply_change(epoch, change, genesis.nonce)
 
-    async def _admit(self, genesis: Genesis, record: Record, request: JoinRequest) -> Admission | Pending:
+    async def _admit(self, genesis: Genesis, record: NameRecord, request: JoinRequest) -> Admission | Pending:
         membership = self.membership(genesis)
         change = next_change(membership.epochs.latest, request) if request.role in SIGNING_ROLES else None
         since_join = (epoch for epoch in membership.epochs.epochs if epoch.number >= record.epoch)
@@ -236,18 +238,18 @@ class Issuer:
         certificate = await self._certify(genesis, record, request.tls_request)
         return Admission(genesis.raw.decode(), certificate, membership.epochs.text.decode(), proposal_id)
 
-    async def _propose(self, membership: Membership, record: Record, change: Approvable) -> str:
+    async def _propose(self, membership: MembershipKeeper, record: NameRecord, change: Approvable) -> str:
         proposal_id = await membership.propose(record, change)
         if proposal_id != record.proposal_id:
             _log.info("proposed %s for %s %s", proposal_id, record.role.value, record.name)
             await asyncio.to_thread(self._save_proposal, record, proposal_id)
         return proposal_id
 
-    def _save_proposal(self, record: Record, proposal_id: str) -> None:
+    def _save_proposal(self, record: NameRecord, proposal_id: str) -> None:
         with self.directory.registry(writes=True) as registry:
             registry.put(replace(_current(registry, record), proposal_id=proposal_id))
 
-    def check_renewal(self, request: RenewalRequest) -> Record:
+    def check_renewal(self, request: RenewalRequest) -> NameRecord:
         """Authenticate a renewal request, and return the record of its name.
 
         For a member that is being replaced, the result has that member's join request and no grant.
@@ -272,7 +274,7 @@ class Issuer:
             return replace(record, request=record.predecessor, grant=None)
         return record
 
-    async def renew(self, record: Record, request: RenewalRequest) -> RenewalResponse:
+    async def renew(self, record: NameRecord, request: RenewalRequest) -> RenewalResponse:
         """Return a new TLS certificate for a request that `check_renewal` has authenticated."""
         genesis = self.directory.genesis()
         assert genesis is not None  # noqa: S101  # `check_renewal` has checked it.
@@ -287,11 +289,11 @@ class Issuer:
         self.check_renewal(request)
         return RenewalResponse(await asyncio.to_thread(self._sign, genesis, record, request.tls_request.encode()))
 
-    async def _certify(self, genesis: Genesis, record: Record, tls_request: str) -> str:
+    async def _certify(self, genesis: Genesis, record: NameRecord, tls_request: str) -> str:
         _charge(self._certificates, record.name)
         return await asyncio.to_thread(self._sign, genesis, record, tls_request.encode())
 
-    def _sign(self, genesis: Genesis, record: Record, tls_request: bytes) -> str:
+    def _sign(self, genesis: Genesis, record: NameRecord, tls_request: bytes) -> str:
         """Sign under the write lock, so that no certificate is issued after `acp admin issuer remove` has returned."""
         with self.directory.registry(writes=True) as registry:
             current = _current(registry, record)
@@ -307,7 +309,7 @@ class Issuer:
         return certificate.decode("ascii")
 
 
-def _look_up(registry: Registry, token: Token) -> tuple[Record, Grant]:
+def _look_up(registry: Registry, token: Token) -> tuple[NameRecord, TokenRecord]:
     """Return the records of a token's name and of the token itself, if the token is genuine and has not expired."""
     record = registry.by_token(token.lookup_key)
     if record is None or record.grant is None:
@@ -327,7 +329,7 @@ def _look_up(registry: Registry, token: Token) -> tuple[Record, Grant]:
     return record, grant
 
 
-def _require_usable(record: Record, grant: Grant, request: JoinRequest) -> None:
+def _require_usable(record: NameRecord, grant: TokenRecord, request: JoinRequest) -> None:
     """Raise `TokenUsedError` if a token is bound to another key than the request's, and that key is not readmitted."""
     if not grant.is_used or (record.request is not None and _has_same_key(record.request, request)):
         return
@@ -335,7 +337,7 @@ def _require_usable(record: Record, grant: Grant, request: JoinRequest) -> None:
         raise TokenUsedError(f"The token for {record.name} was already used with another key.")
 
 
-def _authenticate(request: RenewalRequest, genesis: Genesis, record: Record, holder: JoinRequest) -> None:
+def _authenticate(request: RenewalRequest, genesis: Genesis, record: NameRecord, holder: JoinRequest) -> None:
     authenticate(
         request,
         Identity(genesis.cluster, record.role, record.name, record.agents),
@@ -349,7 +351,7 @@ def _has_same_key(first: JoinRequest, second: JoinRequest) -> bool:
     return holder_key(first) == holder_key(second)
 
 
-def _current(registry: Registry, record: Record) -> Record:
+def _current(registry: Registry, record: NameRecord) -> NameRecord:
     """Read a record again, and check that its name still has the same holder."""
     current = registry.get(record.name)
     if current is None or current.request is None or record.request is None:

@@ -29,14 +29,14 @@ from replication.admin.issuer.messages import (
     JOIN_PATH,
     MAX_ADMISSION_BYTES,
     Admission,
-    Application,
+    JoinApplication,
     Pending,
 )
 from replication.admin.issuer.tokens import Token
 from replication.api.renewal import issuer_headers
 from replication.errors import ReplicationError
 from replication.protocol.crypto import pki
-from replication.protocol.crypto.renewal_messages import Refusal
+from replication.protocol.crypto.renewal_messages import IssuerRefusal
 from replication.protocol.errors import CertificateError
 
 CONNECT_SECONDS: Final = 5.0
@@ -100,7 +100,7 @@ class IssuerConnection:
             EnrollmentError: The issuer refused the token or the request, or is not authentic.
             IssuerUnavailableError: The host has to try again later.
         """
-        body = encode(Application(token.text, request.decode()))
+        body = encode(JoinApplication(token.text, request.decode()))
         headers = issuer_headers(service_account_token, errors.TokenMalformedError)
         response: Admission | Pending = await self._call(JOIN_PATH, body, Admission | Pending, headers)
         return response
@@ -112,7 +112,7 @@ class IssuerConnection:
         try:
             if status == HTTPStatus.OK:
                 return decode(response, kind)
-            refusal = decode(response, Refusal)
+            refusal = decode(response, IssuerRefusal)
         except MalformedError as error:
             raise errors.IssuerUnavailableError(
                 f"The issuer at {self._address} sent an unreadable response with the HTTP status {status}. Check its "

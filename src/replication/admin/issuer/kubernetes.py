@@ -55,12 +55,12 @@ class _KeySet(msgspec.Struct):
     keys: list[dict[str, Any]]
 
 
-class _Pod(msgspec.Struct):
+class _PodClaim(msgspec.Struct):
     name: str
 
 
 class _Binding(msgspec.Struct):
-    pod: _Pod
+    pod: _PodClaim
 
 
 class _Claims(msgspec.Struct):

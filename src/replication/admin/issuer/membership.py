@@ -18,7 +18,7 @@ from replication.admin.enrollment.join_request import JoinRequest
 from replication.admin.errors import IssuerUnavailableError, JoinConflictError
 from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.messages import is_member, member_named
-from replication.admin.issuer.registry import Record
+from replication.admin.issuer.registry import NameRecord
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.consensus.approval import GOVERNANCE
@@ -66,7 +66,7 @@ def next_change(epoch: Epoch, request: JoinRequest) -> Approvable | None:
     return Remove(request.name)
 
 
-class Membership:
+class MembershipKeeper:
     """The verified membership of the cluster, which is saved in the issuer's directory.
 
     Args:
@@ -111,7 +111,7 @@ class Membership:
             if len(failures) == len(voters):
                 raise failures[0]
 
-    async def propose(self, record: Record, change: Approvable) -> str:
+    async def propose(self, record: NameRecord, change: Approvable) -> str:
         """Propose a change for the holder of a name, unless its proposal is still open, and return the proposal's ID.
 
         Raises:

@@ -2,9 +2,9 @@
 
 1. The host fetches `AUTHORITIES_PATH` without authenticating the server, and keeps the CAs that its token names.
 2. On a new connection, the host authenticates the issuer with those CAs, and fetches `INVITATION_PATH`.
-3. The host generates its keys, and posts an `Application` to `JOIN_PATH` until the response is an `Admission`.
+3. The host generates its keys, and posts an `JoinApplication` to `JOIN_PATH` until the response is an `Admission`.
 
-A Kubernetes pod sends its service account token with the `Application`, as a bearer token.
+A Kubernetes pod sends its service account token with the `JoinApplication`, as a bearer token.
 
 A rejected request gets an error status and a `Refusal`.
 """
@@ -26,13 +26,13 @@ INVITATION_PATH: Final = "/v1/invitation"
 JOIN_PATH: Final = "/v1/join"
 
 MAX_APPLICATION_BYTES: Final = 32 * 1024
-"""The maximum size of an `Application`."""
+"""The maximum size of an `JoinApplication`."""
 
 MAX_ADMISSION_BYTES: Final = 64 * 1024 * 1024
 """The maximum size of an `Admission`, which contains the proof of every membership change."""
 
 
-class Application(TaggedStruct, frozen=True, tag="application"):
+class JoinApplication(TaggedStruct, frozen=True, tag="application"):
     """A host's request to join: the text of its token, and the text of its join request."""
 
     token: str

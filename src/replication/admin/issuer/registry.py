@@ -23,7 +23,7 @@ LOCK_SECONDS: Final = 10.0
 _SCHEMA: Final = "CREATE TABLE IF NOT EXISTS names (name TEXT PRIMARY KEY, token TEXT UNIQUE, record BLOB NOT NULL)"
 
 
-class Grant(CanonicalStruct, frozen=True):
+class TokenRecord(CanonicalStruct, frozen=True):
     """The issuer's record of a token. It does not contain the secret.
 
     Attributes:
@@ -57,7 +57,7 @@ class Workload(CanonicalStruct, frozen=True):
     oidc_url: str
 
 
-class Record(CanonicalStruct, frozen=True):
+class NameRecord(CanonicalStruct, frozen=True):
     """The issuer's record of a name.
 
     Attributes:
@@ -76,7 +76,7 @@ class Record(CanonicalStruct, frozen=True):
 
     name: Name
     role: Role
-    grant: Grant | None = None
+    grant: TokenRecord | None = None
     request: JoinRequest | None = None
     agents: tuple[str, ...] = ()
     is_offline: bool = False
@@ -93,19 +93,19 @@ class Registry:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
 
-    def get(self, name: str) -> Record | None:
+    def get(self, name: str) -> NameRecord | None:
         """Return the record of a name, or None."""
         return next(self._select("SELECT record FROM names WHERE name = ?", name), None)
 
-    def by_token(self, lookup_key: str) -> Record | None:
+    def by_token(self, lookup_key: str) -> NameRecord | None:
         """Return the record whose latest token has this `Token.lookup_key`, or None."""
         return next(self._select("SELECT record FROM names WHERE token = ?", lookup_key), None)
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[NameRecord]:
         """Return all records, sorted by name."""
         return list(self._select("SELECT record FROM names ORDER BY name"))
 
-    def put(self, record: Record) -> None:
+    def put(self, record: NameRecord) -> None:
         """Add or replace the record of a name."""
         lookup_key = None if record.grant is None else record.grant.lookup_key
         self._connection.execute("REPLACE INTO names VALUES (?, ?, ?)", (record.name, lookup_key, encode(record)))
@@ -114,8 +114,8 @@ class Registry:
         """Delete the record of a name."""
         self._connection.execute("DELETE FROM names WHERE name = ?", (name,))
 
-    def _select(self, query: str, *values: str) -> Iterator[Record]:
-        return (decode(row[0], Record) for row in self._connection.execute(query, values).fetchall())
+    def _select(self, query: str, *values: str) -> Iterator[NameRecord]:
+        return (decode(row[0], NameRecord) for row in self._connection.execute(query, values).fetchall())
 
 
 def create_registry(file: Path) -> None:

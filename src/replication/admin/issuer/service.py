@@ -43,7 +43,7 @@ from replication.admin.issuer.messages import (
     INVITATION_PATH,
     JOIN_PATH,
     MAX_APPLICATION_BYTES,
-    Application,
+    JoinApplication,
     Pending,
 )
 from replication.admin.issuer.metrics import IssuerMetrics
@@ -52,7 +52,7 @@ from replication.admin.issuer.workloads import Pod
 from replication.api.credentials import install_certificate
 from replication.errors import ReplicationError
 from replication.protocol.crypto import pki
-from replication.protocol.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest, RenewalResponse
+from replication.protocol.crypto.renewal_messages import RENEW_PATH, IssuerRefusal, RenewalRequest, RenewalResponse
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import CertificateExpiredError, CertificateNotYetValidError
 
@@ -154,7 +154,7 @@ class IssuerService:
         return [Route("/livez", is_alive), Route("/readyz", is_ready)]
 
     async def _join(self, request: Request) -> object:
-        application = decode(await _read_body(request), Application)
+        application = decode(await _read_body(request), JoinApplication)
         token = parse_token(application.token)
         if pod := await self._authenticate_pod(request, token.name):
             return await self._issuer.join_pod(pod, token, application.request.encode())
@@ -215,7 +215,7 @@ class IssuerService:
             status = HTTPStatus.SERVICE_UNAVAILABLE
         elif isinstance(error, MalformedError):
             status = HTTPStatus.BAD_REQUEST
-        return Response(encode(Refusal(error.reason, str(error))), status, _HEADERS, "application/json")
+        return Response(encode(IssuerRefusal(error.reason, str(error))), status, _HEADERS, "application/json")
 
     async def _keep_certificates(self) -> None:
         while True:

@@ -17,7 +17,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.admin.errors import IssuerUnavailableError, TokenUnknownError
 from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.kubernetes import TokenVerifier, audience_of
-from replication.admin.issuer.registry import Record
+from replication.admin.issuer.registry import NameRecord
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.schema.genesis import Genesis
@@ -37,7 +37,7 @@ class Pod:
     """An authenticated pod: its name in Kubernetes, the record of its workload, and the cluster that it may join."""
 
     name: str
-    record: Record
+    record: NameRecord
     genesis: Genesis
 
 

@@ -49,7 +49,7 @@ from replication.api.convert import FieldError, from_message, to_message
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, new_challenge, response_input
 from replication.api.local_socket import CHANNEL_OPTIONS, socket_target
 from replication.api.messages import GetStatusRequest, ListEpochsRequest
-from replication.api.methods import CALLS, OPERATORS, Call
+from replication.api.methods import CALLS, OPERATORS, Rpc
 from replication.errors import (
     DeadlineExceededError,
     PermissionDeniedError,
@@ -229,7 +229,7 @@ def _endpoints_in(epoch: Epoch) -> tuple[Endpoint, ...]:
 
 
 @dataclass(slots=True, eq=False)
-class _Route:
+class _EndpointChannel:
     """An endpoint with its gRPC channel. `was_ready` distinguishes a lost connection from a rejected handshake."""
 
     endpoint: Endpoint
@@ -241,7 +241,7 @@ class _Route:
     users: int = 0
     """The number of calls and streams that use the channel."""
 
-    async def send(self, call: Call, message: Message, call_id: str, deadline: float) -> AsyncGenerator[Any, None]:
+    async def send(self, call: Rpc, message: Message, call_id: str, deadline: float) -> AsyncGenerator[Any, None]:
         """Send a request, and yield the node's response or stream of responses."""
         if await self._connect(min(deadline, time.monotonic() + CONNECT_SECONDS)) is ChannelConnectivity.CONNECTING:
             # The connection is neither established nor refused, so packets are being dropped. An RPC would hang too.
@@ -273,7 +273,7 @@ class _Route:
         finally:
             rpc.cancel()  # The consumer may have stopped early.
 
-    async def _follow(self, call: Call, trailers: Iterable[Any] | None, call_id: str, deadline: float) -> None:
+    async def _follow(self, call: Rpc, trailers: Iterable[Any] | None, call_id: str, deadline: float) -> None:
         """Fetch and store the epochs that a response announces. If that fails, the next response causes a retry."""
         revision = int.from_bytes(metadata_value(trailers, EPOCH_REVISION_KEY))
         if self.epochs is None or revision <= self.epochs.chain.latest.revision or call.request is ListEpochsRequest:
@@ -323,13 +323,13 @@ class Transport:
         self.endpoint_list = EndpointList(config, epochs)
         self._config = config
         self._rounds = rounds
-        self._nodes: dict[Endpoint, _Route] = {}
-        self._local_nodes: dict[str, _Route] = {}
+        self._nodes: dict[Endpoint, _EndpointChannel] = {}
+        self._local_nodes: dict[str, _EndpointChannel] = {}
         self._socket_targets = ExitStack()
         self._preferred: Endpoint | None = None
         self._refresh_task: asyncio.Task[None] | None = None
         self._closed = False
-        self._retired: set[_Route] = set()
+        self._retired: set[_EndpointChannel] = set()
         """The routes with previous credentials that are not closed yet."""
         self._closing: set[asyncio.Task[None]] = set()
         self._credentials = Credentials(config.certificate, config.private_key, config.ca_certificate)
@@ -525,7 +525,7 @@ class Transport:
             raise known.advise(_combine_failures(list(failures.values())))
 
     async def _send(
-        self, endpoint: Endpoint, call: Call, message: Message, call_id: str, deadline: float
+        self, endpoint: Endpoint, call: Rpc, message: Message, call_id: str, deadline: float
     ) -> AsyncGenerator[Any, None]:
         """Send a request over TLS, and again if the credentials were replaced before the node responded."""
         while True:
@@ -550,7 +550,7 @@ class Transport:
             yield route.channel
 
     @contextmanager
-    def _using(self, endpoint: Endpoint) -> Iterator[_Route]:
+    def _using(self, endpoint: Endpoint) -> Iterator[_EndpointChannel]:
         route = self._open(endpoint)
         route.users += 1
         try:
@@ -559,8 +559,8 @@ class Transport:
             route.users -= 1
             self._close_unused()
 
-    def _open(self, endpoint: Endpoint) -> _Route:
-        """Return the `_Route` that holds the gRPC channel to an endpoint, creating it on first use.
+    def _open(self, endpoint: Endpoint) -> _EndpointChannel:
+        """Return the `_EndpointChannel` that holds the gRPC channel to an endpoint, creating it on first use.
 
         The first route checks the credentials.
         """
@@ -577,7 +577,7 @@ class Transport:
                 certificate_chain=current.certificate,
             )
             options = channel_options(endpoint.voter_id)
-            self._nodes[endpoint] = _Route(
+            self._nodes[endpoint] = _EndpointChannel(
                 endpoint, grpc.aio.secure_channel(endpoint.address, credentials, options), self._epochs
             )
         return self._nodes[endpoint]
@@ -606,7 +606,7 @@ class Transport:
             self._retired.remove(route)
             keep(self._closing, asyncio.ensure_future(route.channel.close()))
 
-    def _uses_socket(self, endpoint: Endpoint, call: Call) -> bool:
+    def _uses_socket(self, endpoint: Endpoint, call: Rpc) -> bool:
         """Return whether a call goes through the node's local socket.
 
         A cluster directory can contain the directory of a node that runs on another host, and so has no socket here.
@@ -617,8 +617,8 @@ class Transport:
         wants_socket = call.is_restricted or (self._config.propose_locally and call.roles == OPERATORS)
         return self._config.prefer_sockets or (wants_socket and os.access(socket, os.F_OK))
 
-    def _open_socket(self, voter_id: str) -> _Route:
-        """Return the `_Route` to a voter's local socket, creating it on first use."""
+    def _open_socket(self, voter_id: str) -> _EndpointChannel:
+        """Return the `_EndpointChannel` to a voter's local socket, creating it on first use."""
         self._require_usable()
         if voter_id not in self._local_nodes:
             socket = self._config.sockets[voter_id]
@@ -628,7 +628,7 @@ class Transport:
             except OSError as error:
                 raise unreachable(endpoint, str(error.strerror)) from error
             channel = grpc.aio.insecure_channel(target, CHANNEL_OPTIONS)
-            self._local_nodes[voter_id] = _Route(endpoint, channel, self._epochs, is_local=True)
+            self._local_nodes[voter_id] = _EndpointChannel(endpoint, channel, self._epochs, is_local=True)
         return self._local_nodes[voter_id]
 
     def _require_usable(self) -> None:
@@ -703,7 +703,7 @@ def _combine_failures(failures: list[RemoteError]) -> RemoteError:
     return UnavailableError(f"No node is available: {' '.join(map(str, failures))}")
 
 
-def _read(raw: bytes, call: Call) -> Any:
+def _read(raw: bytes, call: Rpc) -> Any:
     """Parse and validate a node's response, or raise `ResponseError`."""
     try:
         return from_message(call.response_message.FromString(raw), call.response)

@@ -37,7 +37,13 @@ from replication.ui.evaluation.tables import (
 )
 from replication.ui.evaluation.traces import RunKind, Traces, read_traces
 from replication.ui.evaluation.unmatched import unmatched_paths
-from replication.ui.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
+from replication.ui.evaluation.voters import (
+    DEFAULT_VOTERS,
+    EvaluatedVoter,
+    cluster_voters,
+    default_agent,
+    policy_voters,
+)
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5
@@ -182,7 +188,9 @@ def evaluate(
     )
 
 
-def _select_voters(policies: list[str], directory: Path | None, count: int | None, node_dir: Path) -> list[Voter]:
+def _select_voters(
+    policies: list[str], directory: Path | None, count: int | None, node_dir: Path
+) -> list[EvaluatedVoter]:
     if bool(policies) == (directory is not None):
         raise CallerError("Select the policies either with --policy PATH, or with --dir DIR for those of a cluster.")
     if directory is not None:
@@ -194,7 +202,7 @@ def _select_voters(policies: list[str], directory: Path | None, count: int | Non
     return selected
 
 
-def _selection_warnings(voter: Voter, contents: Traces) -> Iterator[str]:
+def _selection_warnings(voter: EvaluatedVoter, contents: Traces) -> Iterator[str]:
     if not voter.policy_set.files:
         return
     calls = [call for run in contents.runs for call in run.calls]

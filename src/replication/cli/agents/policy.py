@@ -37,7 +37,7 @@ from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.evaluation.cases import Case, cases_in, read_without_pins
-from replication.ui.evaluation.voters import Voter, default_agent, node_voter, policy_voters
+from replication.ui.evaluation.voters import EvaluatedVoter, default_agent, node_voter, policy_voters
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
 from replication.ui.text.policies import describe_new_limits
@@ -48,14 +48,14 @@ DEFAULT_VOTER_ID = "voter"
 """The voter ID that the policy receives if neither --voter nor --node-dir is specified."""
 
 
-class _Result(NamedTuple):
+class _TestResult(NamedTuple):
     case: Case
     evaluation: Evaluation
     has_failed: bool
     differs: bool
 
 
-class _Rule(NamedTuple):
+class _RuleCoverage(NamedTuple):
     location: str
     when: str
 
@@ -128,7 +128,7 @@ def run_policy_test(
     return _report(name, results, [rule for file in tested.policy_set.files for rule in _rules_in(file)], new_limits)
 
 
-def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[Voter, VotingRules]:
+def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[EvaluatedVoter, VotingRules]:
     scratch_dir.mkdir()
     tested = node_voter(node_dir) if node_dir else policy_voters([policy], scratch_dir)[0]
     if not tested.settings.runs_in_worker:
@@ -146,7 +146,7 @@ def _test_files(path: Path | None) -> list[LoadedFile]:
     return files
 
 
-def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
+def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]:
     """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
     results = []
     with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
@@ -157,16 +157,16 @@ def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
                 evaluation = evaluate(case.policy_input)
             evaluation = case.with_limits(voter.policy_set, evaluation)
             results.append(
-                _Result(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
+                _TestResult(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
             )
     return sorted(results, key=lambda result: (not result.has_failed, not result.differs))
 
 
-def _rules_in(file: LoadedFile) -> Iterator[_Rule]:
+def _rules_in(file: LoadedFile) -> Iterator[_RuleCoverage]:
     for rule in compile_rules(file):
-        yield _Rule(rule.location, rule.when.source.strip())
+        yield _RuleCoverage(rule.location, rule.when.source.strip())
     for location, when in ProposalRules(file).conditions:
-        yield _Rule(location, when.source.strip())
+        yield _RuleCoverage(location, when.source.strip())
 
 
 def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[Case]:
@@ -231,7 +231,9 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
     )
 
 
-def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule], new_limits: Sequence[str]) -> CommandResult:
+def _report(
+    voter: str, results: Sequence[_TestResult], rules: Sequence[_RuleCoverage], new_limits: Sequence[str]
+) -> CommandResult:
     unused = [rule for rule in rules if not any(rule.location in result.evaluation.rules for result in results)]
     unconverted = [rule for rule in rules if has_unconverted_arithmetic(rule.when)]
     failed = sum(result.has_failed for result in results)
@@ -265,7 +267,7 @@ def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule], new_
     )
 
 
-def _result_document(result: _Result) -> dict[str, Any]:
+def _result_document(result: _TestResult) -> dict[str, Any]:
     case = result.case
     evaluation = result.evaluation
     return {
@@ -288,7 +290,7 @@ def _result_document(result: _Result) -> dict[str, Any]:
     }
 
 
-def _row(result: _Result) -> tuple[object, ...]:
+def _row(result: _TestResult) -> tuple[object, ...]:
     case = result.case
     evaluation = result.evaluation
     details = []

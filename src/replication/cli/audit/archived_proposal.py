@@ -31,7 +31,7 @@ from replication.errors import NotFoundError, RemoteError, VerificationError
 from replication.node.errors import ArchivedError
 from replication.node.rpc import responses
 from replication.node.storage.archives import Archive, archive_name, find_gaps
-from replication.node.storage.database import Row, Store, merkle_path
+from replication.node.storage.database import ProposalRow, Store, merkle_path
 from replication.node.storage.proofs import certificate_of
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal
@@ -169,7 +169,7 @@ class ArchivedProposal:
         has_succeeded = any(self.store.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
         status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._proofs else finished.status
         reports = tuple(sorted(self._receipts))
-        row = Row(finished.number, proposed.sequence, ended.sequence, status, tally.decision, reports)
+        row = ProposalRow(finished.number, proposed.sequence, ended.sequence, status, tally.decision, reports)
         # A node's response has unparsed JSON, which only the conversion of a client parses.
         message = convert.to_message(responses.proposal(self.store, row), CALLS[GetProposalRequest].response_message)
         return convert.from_message(message, ProposalInfo)

@@ -10,7 +10,7 @@ from typing import Final
 
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
-from replication.admin.doctor.checks import Finding, Observations, diagnose
+from replication.admin.doctor.checks import DoctorFinding, Observations, diagnose
 from replication.api.client import AsyncClient, merge
 from replication.api.messages import EntryInfo, UnmetCondition
 from replication.cli.audit.archive_files import naming, read_lines
@@ -43,7 +43,7 @@ class LiveStatus:
     """The self-reported state of a running cluster, and the findings of `acp doctor` about it."""
 
     health: ClusterHealth
-    findings: Sequence[Finding]
+    findings: Sequence[DoctorFinding]
 
 
 @dataclass(frozen=True, slots=True)

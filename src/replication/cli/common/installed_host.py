@@ -73,7 +73,7 @@ class _StaleTokenError(Exception):
     """The token has expired or is unknown to the issuer, and the operator has asked to wait for another."""
 
 
-class _Outcome(msgspec.Struct, frozen=True):
+class _ChildResult(msgspec.Struct, frozen=True):
     """The result of a child process. Root only prints it, or writes it to a file with a fixed name."""
 
     document: dict[str, Any]
@@ -82,7 +82,7 @@ class _Outcome(msgspec.Struct, frozen=True):
     refusal: str = ""
 
     @classmethod
-    def of(cls, result: CommandResult, genesis: str = "") -> _Outcome:
+    def of(cls, result: CommandResult, genesis: str = "") -> _ChildResult:
         return cls(cast("dict[str, Any]", result.document), list(result.messages), genesis)
 
 
@@ -178,7 +178,7 @@ def _join_with(
             has_changed = stack.enter_context(host_services.installing_settings(directory, files, service.user))
             options = replace(options, node=NodeOptions(settings_file=directory / SETTINGS_FILE))
             hint = f" Its settings are in {directory / SETTINGS_FILE}."
-        outcome = run_as(service.user, lambda: _try_join(options, run, waits=waits), _Outcome)
+        outcome = run_as(service.user, lambda: _try_join(options, run, waits=waits), _ChildResult)
         if waits and outcome.refusal:
             raise _StaleTokenError(outcome.refusal)
     if service == SIDECAR:
@@ -190,15 +190,15 @@ def _join_with(
     return _start(service, outcome, restart=restart, hint=hint)
 
 
-def _try_join(options: JoinOptions, run: Callable[[JoinOptions], CommandResult], *, waits: bool) -> _Outcome:
+def _try_join(options: JoinOptions, run: Callable[[JoinOptions], CommandResult], *, waits: bool) -> _ChildResult:
     """Join. With `waits`, return the refusal of a stale token, because only root can read the token file again."""
     try:
         result = run(options)
     except (TokenExpiredError, TokenUnknownError) as error:
         if not waits:
             raise
-        return _Outcome({}, [], refusal=str(error))
-    return _Outcome.of(result, (options.directory / "genesis.json").read_bytes().decode())
+        return _ChildResult({}, [], refusal=str(error))
+    return _ChildResult.of(result, (options.directory / "genesis.json").read_bytes().decode())
 
 
 def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:
@@ -293,13 +293,13 @@ def create_issuer(
     host_services.create_directories()
     directory = IssuerDirectory(ISSUER.directory)
 
-    def inspect() -> _Outcome:
+    def inspect() -> _ChildResult:
         administration.check_directories(directory, host_services.CA_DIR)
-        return _Outcome({"exists": directory.settings_file.exists()}, [])
+        return _ChildResult({"exists": directory.settings_file.exists()}, [])
 
-    is_needed = is_ca_dir(ca_dir) or not run_as(ISSUER.user, inspect, _Outcome).document["exists"]
+    is_needed = is_ca_dir(ca_dir) or not run_as(ISSUER.user, inspect, _ChildResult).document["exists"]
     delegation = delegate(ca_dir, plan.cluster) if is_needed else None
-    outcome = run_as(ISSUER.user, lambda: _Outcome.of(run(directory, delegation)), _Outcome)
+    outcome = run_as(ISSUER.user, lambda: _ChildResult.of(run(directory, delegation)), _ChildResult)
     hint = ""
     if delegation is not None:
         hint = f" It does not need the root CA's key: move {shell_quote(ca_dir)} to offline storage."
@@ -322,7 +322,7 @@ def open_issuer() -> IssuerDirectory:
     return IssuerDirectory(ISSUER.directory)
 
 
-def _start(service: Service, outcome: _Outcome, *output: str, restart: bool, hint: str) -> CommandResult:
+def _start(service: Service, outcome: _ChildResult, *output: str, restart: bool, hint: str) -> CommandResult:
     """Start a service. The result is shown even if that fails, because it has values that are printed only once."""
     document = outcome.document | {"unit": service.unit}
     try:

@@ -71,7 +71,7 @@ def approve(
     """
     _require_id(proposal_id, yes=yes, option="" if until is None else "--until")
     ends_ms = 0 if until is None else parse_end(until, host_time_ms())
-    review = _Review(client, decider_for(client, device), "approve", reason, not yes, ends_ms)
+    review = _ReviewSession(client, decider_for(client, device), "approve", reason, not yes, ends_ms)
     return review.inbox() if proposal_id is None else review.one(proposal_id)
 
 
@@ -97,7 +97,7 @@ def deny(
     """
     _require_id(proposal_id, yes=yes, option="--attack" if attack else "")
     reason = f"{ATTACK_MARK} {reason}".strip() if attack else reason
-    review = _Review(client, decider_for(client, device), "reject", reason, not yes)
+    review = _ReviewSession(client, decider_for(client, device), "reject", reason, not yes)
     return review.inbox() if proposal_id is None else review.one(proposal_id)
 
 
@@ -109,7 +109,7 @@ def _require_id(proposal_id: str | None, *, yes: bool, option: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Review:
+class _ReviewSession:
     """One run of `acp approve` or `acp deny`. `ends_ms` is the time of --until, or 0."""
 
     client: Client

@@ -35,7 +35,7 @@ CATCH_UP_SECONDS: Final = 3.0
 """The time that a node gets to commit what other nodes have already committed."""
 
 
-class Operator:
+class OperatorDecider:
     """A user who votes for each running voter whose local socket they can open, or that pins their key.
 
     Raises:
@@ -90,8 +90,8 @@ class Operator:
         return any(pin.key_digest == key_digest(config.certificate) for pin in status.pinned_keys)
 
 
-class Approver:
-    """A user who signs with a device key. The methods are those of `Operator`."""
+class ApproverDecider:
+    """A user who signs with a device key. The methods are those of `OperatorDecider`."""
 
     def __init__(self, client: Client, device: Path) -> None:
         self._key = KeyFile(client, device)
@@ -122,12 +122,12 @@ class Approver:
         self._key.submit(RevokeGrant(self._key.cluster, self._key.approver.name, proposal_id))
 
 
-Decider = Operator | Approver
+Decider = OperatorDecider | ApproverDecider
 
 
 def decider_for(client: Client, device: Path | None) -> Decider:
     """Return the approver of a device key, or else the operator. An approver never also casts a voter's vote."""
-    return Operator(client) if device is None else Approver(client, device)
+    return OperatorDecider(client) if device is None else ApproverDecider(client, device)
 
 
 def _at_each(voters: Sequence[str], request: Callable[[str], T]) -> list[T]:

@@ -16,7 +16,7 @@ from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import (
     Availability,
-    Finding,
+    DoctorFinding,
     Severity,
 )
 from replication.admin.doctor.doctor_outcomes import (
@@ -107,12 +107,14 @@ def local_status_list(directory: Path | None) -> list[StatusListSource]:
     return [DirectorySource(StatusListCache(directory / "gate"))] if directory and (directory / "gate").is_dir() else []
 
 
-async def check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource], note: Note) -> list[Finding]:
+async def check_status_lists(
+    genesis: Genesis | None, sources: Sequence[StatusListSource], note: Note
+) -> list[DoctorFinding]:
     """Return the findings about published status lists."""
     return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, item, note) for item in sources))))
 
 
-async def _check_status_list(genesis: Genesis | None, source: StatusListSource, note: Note) -> Finding | None:
+async def _check_status_list(genesis: Genesis | None, source: StatusListSource, note: Note) -> DoctorFinding | None:
     """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
     if genesis is None:
         raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
@@ -122,12 +124,12 @@ async def _check_status_list(genesis: Genesis | None, source: StatusListSource, 
         return replace(unusable_status_list(source.name, error, PUBLISHER_ADVICE), impact=Availability.IMPAIRED)
     message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
     if age > limit / 2:
-        return Finding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)
+        return DoctorFinding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)
     note(f"{source.name}: {message}.")
     return None
 
 
-def _check_local_files(directory: Path | None) -> Iterator[Finding]:
+def _check_local_files(directory: Path | None) -> Iterator[DoctorFinding]:
     """Check key permissions and free disk space in a node directory or a cluster directory."""
     if directory is None:
         return
@@ -135,11 +137,13 @@ def _check_local_files(directory: Path | None) -> Iterator[Finding]:
         mode = stat.S_IMODE(key.stat().st_mode)
         if mode & 0o077:
             advice = f"Run 'chmod 600 {shell_quote(key)}', and consider replacing the key."
-            yield Finding(
+            yield DoctorFinding(
                 Severity.CRITICAL, str(key), f"the private key is accessible to other users (mode {mode:04o})", advice
             )
     for data in sorted([*directory.glob("data"), *directory.glob("*/data")]):
         free = shutil.disk_usage(data).free
         if free < MIN_FREE_BYTES:
             advice = "Free up disk space. A node stops when it cannot write."
-            yield Finding(Severity.WARNING, str(data), f"only {free // (1 << 20)} MiB of disk space is free", advice)
+            yield DoctorFinding(
+                Severity.WARNING, str(data), f"only {free // (1 << 20)} MiB of disk space is free", advice
+            )

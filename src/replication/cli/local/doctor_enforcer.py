@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from replication._util.times import host_time_ms
-from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, Finding, Severity, check_expiry
+from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, DoctorFinding, Severity, check_expiry
 from replication.api.client import Client, ClientConfig, Endpoint
 from replication.api.messages import GetStatusListFileRequest
 from replication.cli.common.output import note
@@ -28,14 +28,14 @@ def is_enforcer(config: ClientConfig) -> bool:
     return identity_from_certificate(config.certificate).role is Role.ENFORCER
 
 
-def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: float) -> Iterator[Finding]:
+def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: float) -> Iterator[DoctorFinding]:
     """Check the store of calls and the enforcer's TLS certificate, if the directory has them."""
     if directory is None:
         return
     store = directory / STORE_FILE
     if _is_readable(store) and (problem := inspect_store(store, _repaired_epoch(directory))):
         message = f"the enforcement point cannot resume calls or redeem approvals: {problem}"
-        yield Finding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
+        yield DoctorFinding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
     certificate = directory / "clients" / "enforcer.crt"
     key = certificate.with_suffix(".key")
     if not _is_readable(certificate) or (key.exists() and not _is_readable(key)):
@@ -45,7 +45,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         config.check()
     except ReplicationError as error:
         message = f"the enforcement point cannot request permits: {str(error).rstrip('.')}"
-        yield Finding(Severity.CRITICAL, _SUBJECT, message, RENEWAL_ADVICE)
+        yield DoctorFinding(Severity.CRITICAL, _SUBJECT, message, RENEWAL_ADVICE)
         return
     yield from check_expiry(_SUBJECT, CertificateState.of(config), host_time_ms())
     yield from _check_acceptance(config, nodes, seconds)
@@ -65,14 +65,14 @@ def _is_readable(path: Path) -> bool:
     return is_readable
 
 
-def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: float) -> Iterator[Finding]:
+def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: float) -> Iterator[DoctorFinding]:
     """Report each node that does not serve the enforcer. Only a node knows which TLS certificates it has revoked."""
     with ThreadPoolExecutor(len(nodes) or 1) as threads:
         problems = list(threads.map(partial(_refusal, config, seconds), nodes))
     is_critical = 3 * sum(map(bool, problems)) >= len(nodes)
     for node, problem in zip(nodes, problems, strict=True):
         if problem:
-            yield Finding(
+            yield DoctorFinding(
                 Severity.CRITICAL if is_critical else Severity.WARNING,
                 _SUBJECT,
                 f"{node.voter_id} does not serve this enforcement point: {problem}",

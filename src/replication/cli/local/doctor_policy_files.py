@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.doctor.checks import DoctorFinding, Severity
 from replication.admin.local.node_policy import require_loadable
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config
@@ -14,7 +14,7 @@ from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
 
 
-def check_stopped_policies(directory: Path | None, running: Collection[str]) -> Iterator[Finding]:
+def check_stopped_policies(directory: Path | None, running: Collection[str]) -> Iterator[DoctorFinding]:
     """Report the policies that would keep a stopped node from starting. A running node reports its own policy.
 
     Args:
@@ -40,6 +40,6 @@ def check_stopped_policies(directory: Path | None, running: Collection[str]) -> 
             loaded.add(key)
         except PolicyError as error:
             advice = "Correct it, and start the node."
-            yield Finding(
+            yield DoctorFinding(
                 Severity.CRITICAL, config.id, f"the policy cannot be loaded: {str(error).rstrip('.')}", advice
             )

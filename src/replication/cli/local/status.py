@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
-from replication.admin.doctor.checks import Availability, Finding
+from replication.admin.doctor.checks import Availability, DoctorFinding
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig, ClusterOverview, merge
 from replication.api.client.async_client import SURVEY_TIMEOUT_SECONDS
@@ -136,7 +136,7 @@ def status(
 
 async def _examine(
     config: ClientConfig, statuses: Mapping[str, ClusterStatus], options: ConnectionOptions
-) -> list[Finding]:
+) -> list[DoctorFinding]:
     """Return the doctor's serious findings, worst first. The nodes that did not respond are not waited for again."""
     online = replace(config, endpoints=online_endpoints(config, statuses), discover_voters=False)
     findings, _ = await examine_cluster(online, options.timeout, lambda _: None)
@@ -146,7 +146,7 @@ async def _examine(
     return sorted(serious, key=lambda finding: -list(Availability).index(finding.impact))
 
 
-def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+def _format_findings(findings: Sequence[DoctorFinding]) -> Iterator[str]:
     for finding in findings[:MAX_PROBLEMS]:
         yield f"Problem ({finding.subject}): {finding.message.rstrip('.')}. {finding.advice}"
     if len(findings) > MAX_PROBLEMS:

@@ -20,7 +20,7 @@ from replication.admin.issuer.administration import INTERMEDIATE_DAYS, Delegatio
 from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.kubernetes import OWN_CLUSTER, audience_of
 from replication.admin.issuer.messages import holder_key
-from replication.admin.issuer.registry import Record, Workload
+from replication.admin.issuer.registry import NameRecord, Workload
 from replication.admin.issuer.tokens import Token
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common import installed_host
@@ -299,7 +299,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
     )
 
 
-def _describe(record: Record) -> dict[str, Any]:
+def _describe(record: NameRecord) -> dict[str, Any]:
     grant = record.grant
     state = "none"
     if grant is not None and grant.is_used:
@@ -386,7 +386,7 @@ def _revoke_commands(entries: list[str]) -> list[str]:
     return [f"  acp admin certs revoke NODE_DIR {entry}" for entry in entries]
 
 
-def _revocation_advice(record: Record | None) -> list[str]:
+def _revocation_advice(record: NameRecord | None) -> list[str]:
     """Return the lines that explain how to reject the holder of a name without rejecting its successor."""
     if record is None or record.request is None:
         return []

@@ -14,7 +14,13 @@ import typer
 from replication._util.shell import shell_quote
 from replication._util.toml import toml_lines
 from replication.admin.errors import RecoveryError
-from replication.admin.hosts.recovery import RECOVERY_FILE, PreparedRecovery, Source, claimed_genesis, prepare_recovery
+from replication.admin.hosts.recovery import (
+    RECOVERY_FILE,
+    PreparedRecovery,
+    RecoverySource,
+    claimed_genesis,
+    prepare_recovery,
+)
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.options import EpochOption
 from replication.cli.common.output import CommandResult, table
@@ -89,14 +95,14 @@ def _trusted_genesis(sources: Sequence[Path], file: Path | None, cluster_id: str
     return genesis
 
 
-def _age(source: Source) -> str:
+def _age(source: RecoverySource) -> str:
     seconds = round(time.time() - source.time_ms / 1000)
     if not source.time_ms or seconds < 0:
         return "unknown"  # The source has no block, or a clock was wrong.
     return str(dt.timedelta(seconds=seconds))
 
 
-def _source_row(source: Source) -> Sequence[object]:
+def _source_row(source: RecoverySource) -> Sequence[object]:
     content = "audit log" if source.has_log else "status list"
     return str(source.path), content, source.header.epoch, source.header.height, _age(source)
 

@@ -99,7 +99,7 @@ class GateResult:
 
 
 @dataclass(slots=True)
-class _Contents:
+class _ParsedStatusList:
     """The parsed files and the cached results of one version of the status list."""
 
     root: str
@@ -157,7 +157,7 @@ class Gate:
         # Each of these attributes is replaced as a whole, so that no thread sees a partial update.
         self._epochs = "", EpochChain(genesis)
         self._head: tuple[object, StatusListReport] | None = None
-        self._contents = _Contents("", (), {})
+        self._contents = _ParsedStatusList("", (), {})
 
     @classmethod
     def from_directory(cls, directory: str | Path) -> Gate:
@@ -269,16 +269,16 @@ class Gate:
             self._epochs = head.epochs, epochs
         return verify_head(head, epochs)
 
-    def _contents_of(self, root: str) -> _Contents:
+    def _contents_of(self, root: str) -> _ParsedStatusList:
         contents = self._contents
         if contents.root != root:
             digests = read_digests(self._directory.read(file_name("digests", root)))
             unchanged = {digest: contents.buckets[digest] for digest in digests if digest in contents.buckets}
-            contents = _Contents(root, digests, unchanged)
+            contents = _ParsedStatusList(root, digests, unchanged)
             self._contents = contents
         return contents
 
-    def _holds(self, contents: _Contents, name: str) -> list[Hold]:
+    def _holds(self, contents: _ParsedStatusList, name: str) -> list[Hold]:
         digest = contents.digests[bucket_of(name)]
         depth = 0
         while isinstance(bucket := self._bucket(contents, digest), Split):
@@ -286,7 +286,7 @@ class Gate:
             depth = depth + 1
         return bucket.get(name, [])
 
-    def _bucket(self, contents: _Contents, digest: str) -> dict[str, list[Hold]] | Split:
+    def _bucket(self, contents: _ParsedStatusList, digest: str) -> dict[str, list[Hold]] | Split:
         if digest not in contents.buckets:
             bucket = read_bucket(self._directory.read(file_name("bucket", digest)))
             contents.buckets[digest] = bucket if isinstance(bucket, Split) else _by_target(bucket)

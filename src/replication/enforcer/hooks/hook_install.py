@@ -25,7 +25,7 @@ from replication.enforcer.hooks.hook_config import (
     hook_group,
     is_own_hook,
 )
-from replication.enforcer.hooks.hook_journal import Journal
+from replication.enforcer.hooks.hook_journal import HookJournal
 from replication.errors import OperatorError
 
 Scope = Literal["user", "project"]
@@ -57,7 +57,7 @@ def install_hook(client: ClientName, command: str, scope: Scope, project: Path) 
         OperatorError: A settings file is malformed, or the client would not run the hook.
     """
     installers = {"claude-code": _install_claude_code, "codex": _install_codex, "gemini-cli": _install_gemini_cli}
-    return installers[client](command, scope, project, Journal(client, _settings_path(client, scope, project)))
+    return installers[client](command, scope, project, HookJournal(client, _settings_path(client, scope, project)))
 
 
 def uninstall_hook(client: ClientName, scope: Scope, project: Path) -> Installation:
@@ -67,7 +67,7 @@ def uninstall_hook(client: ClientName, scope: Scope, project: Path) -> Installat
         OperatorError: A settings file is malformed or cannot be written.
     """
     path = _settings_path(client, scope, project)
-    restored = Journal(client, path).undo()
+    restored = HookJournal(client, path).undo()
     file = SettingsFile(path)
     file.remove(EVENTS[client])  # The list of hooks may have been edited, or the hook added by hand.
     notes = [f"Reverted the installation's changes in {other}." for other in restored if other != path.resolve()]
@@ -88,7 +88,7 @@ def _codex_config() -> Path:
     return _path_from("CODEX_HOME", Path.home() / ".codex") / "config.toml"
 
 
-def _install_claude_code(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+def _install_claude_code(command: str, scope: Scope, project: Path, journal: HookJournal) -> Installation:
     user = SettingsFile(_settings_path("claude-code", "user", project))
     shared = SettingsFile(project / ".claude/settings.json")
     local = SettingsFile(_settings_path("claude-code", "project", project))
@@ -125,7 +125,7 @@ def _require_valid_for_claude_code(program: str, path: Path, project: Path) -> N
         raise _inactive(f"`claude doctor` reports invalid settings: {problem[0]}", "Correct the file")
 
 
-def _install_gemini_cli(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+def _install_gemini_cli(command: str, scope: Scope, project: Path, journal: HookJournal) -> Installation:
     user = SettingsFile(_settings_path("gemini-cli", "user", project))
     local = SettingsFile(_settings_path("gemini-cli", "project", project))
     system = SettingsFile(_path_from("GEMINI_CLI_SYSTEM_SETTINGS_PATH", GEMINI_SYSTEM_DIR / "settings.json"))
@@ -153,7 +153,7 @@ def _install_gemini_cli(command: str, scope: Scope, project: Path, journal: Jour
     return installation
 
 
-def _install_codex(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+def _install_codex(command: str, scope: Scope, project: Path, journal: HookJournal) -> Installation:
     file = SettingsFile(_settings_path("codex", scope, project))
     file.merge(EVENTS["codex"], hook_group("codex", command))
     with codex_server() as server:
@@ -213,7 +213,7 @@ def _trust_codex_hook(server: CodexServer, installation: Installation, command: 
 
 
 def _merge(
-    client: ClientName, command: str, target: SettingsFile, files: list[SettingsFile], journal: Journal
+    client: ClientName, command: str, target: SettingsFile, files: list[SettingsFile], journal: HookJournal
 ) -> Installation:
     event = EVENTS[client]
     target.merge(event, hook_group(client, command))

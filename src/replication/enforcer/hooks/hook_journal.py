@@ -34,12 +34,12 @@ class _Change(Struct, frozen=True):
     after: bytes | None
 
 
-class _Record(Struct):
+class _JournalFile(Struct):
     changes: list[_Change]
     created_directories: set[str]
 
 
-class Journal:
+class HookJournal:
     """The changes that installed the hook of `client` in the settings file `owner`.
 
     The installer makes each edit of a file inside `with journal.recording(path)`. To uninstall the hook, a later
@@ -55,7 +55,7 @@ class Journal:
         self._path = state_directory() / "hooks.json"
         raw = read_settings(self._path)
         try:
-            self._record = _Record([], set()) if raw is None else json.decode(raw, type=_Record)
+            self._record = _JournalFile([], set()) if raw is None else json.decode(raw, type=_JournalFile)
         except DecodeError as error:
             raise OperatorError(f"{self._path} is damaged: {error}. Delete the file.") from None
 

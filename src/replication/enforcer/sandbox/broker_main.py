@@ -19,7 +19,7 @@ from replication.enforcer.sandbox.supervisor import BackgroundLog
 from replication.enforcer.sidecar.accounts import DEFAULT_OPEN_REQUESTS
 from replication.enforcer.sidecar.adapter import Backend
 from replication.enforcer.sidecar.callers import ListenerSettings
-from replication.enforcer.sidecar.server import Server
+from replication.enforcer.sidecar.server import SidecarServer
 from replication.enforcer.sidecar.service import ROUTES
 from replication.errors import PermitError, PermitUnavailableError, ReplicationError
 from replication.protocol.schema.connections import Destination
@@ -78,7 +78,7 @@ class _Services:
         """Serve the sockets until the sandbox ends, and then withdraw the reviews of its connections."""
         # Without tokens, the program can act only under its own name, whatever credentials it finds.
         backend = Backend(self._enforcer.gate, self._enforcer, can_confirm=False)
-        server = Server(backend, ROUTES, None, DEFAULT_OPEN_REQUESTS)
+        server = SidecarServer(backend, ROUTES, None, DEFAULT_OPEN_REQUESTS)
         settings = ListenerSettings(SIDECAR_ADDRESS, "acp run", self._agent)
         async with asyncio.TaskGroup() as group:
             tasks = [

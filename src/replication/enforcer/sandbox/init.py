@@ -3,7 +3,7 @@
 This file runs as a script under `python -I -S`, so it imports only the standard library. As process 1 of a PID
 namespace, the init cannot be stopped or killed by a signal from inside. When it exits, the kernel kills all the others.
 
-The init and the supervisor exchange packets on a Unix socket. The first byte of a packet is a `Message`. Enforcement
+The init and the supervisor exchange packets on a Unix socket. The first byte of a packet is a `PacketKind`. Enforcement
 does not depend on anything that the init says or does after `START`.
 """
 
@@ -28,7 +28,7 @@ from typing import Any, Final, NoReturn
 _PR_SET_DUMPABLE: Final = 4
 
 
-class Message(IntEnum):
+class PacketKind(IntEnum):
     """The kind of a packet. The second byte of a packet is a number, if its kind has one."""
 
     READY = auto()
@@ -67,7 +67,7 @@ def main(settings: dict[str, Any]) -> NoReturn:
     requests, supplier = socket.socketpair(type=socket.SOCK_SEQPACKET)
     listeners = [socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN) for port in settings["ports"]]
     sockets = [one.detach() for one in (supplier, *listeners)]
-    socket.send_fds(control, [bytes([Message.READY])], [master, terminal, *sockets])
+    socket.send_fds(control, [bytes([PacketKind.READY])], [master, terminal, *sockets])
     for descriptor in (master, *sockets):
         os.close(descriptor)
     packet, streams, _, _ = socket.recv_fds(control, 2, 3)
@@ -85,7 +85,7 @@ def main(settings: dict[str, Any]) -> NoReturn:
                 os.tcsetpgrp(terminal, os.getpid())
             _execute(settings["command"], settings["environment"], streams)
         except OSError as error:
-            control.send(bytes([Message.NOT_STARTED, error.errno or 0]))
+            control.send(bytes([PacketKind.NOT_STARTED, error.errno or 0]))
         os._exit(1)
     for descriptor in (starting, *streams):
         os.close(descriptor)
@@ -155,14 +155,14 @@ def _serve(control: socket.socket, program: int, terminal: int) -> NoReturn:
             continue
         with suppress(OSError):  # The processes may have exited, or the terminal may have hung up.
             match tuple(control.recv(2)):
-                case (Message.SIGNAL, number):
+                case (PacketKind.SIGNAL, number):
                     os.kill(program, number)
-                case (Message.SIGNAL_GROUP, number):
+                case (PacketKind.SIGNAL_GROUP, number):
                     os.killpg(os.getpgid(program), number)
-                case (Message.FOREGROUND, 1):
+                case (PacketKind.FOREGROUND, 1):
                     os.tcsetpgrp(terminal, program)  # In case the other process group no longer exists.
                     os.tcsetpgrp(terminal, foreground)
-                case (Message.FOREGROUND, 0):
+                case (PacketKind.FOREGROUND, 0):
                     foreground = os.tcgetpgrp(terminal)
                     os.tcsetpgrp(terminal, os.getpid())
                 case _:  # The supervisor has died.
@@ -176,14 +176,14 @@ def _reap(control: socket.socket, program: int) -> None:
         if pid == 0:
             return
         if pid == program and os.WIFSTOPPED(status):
-            send_message(control, Message.STOPPED, os.WSTOPSIG(status))
+            send_message(control, PacketKind.STOPPED, os.WSTOPSIG(status))
         elif pid == program:
             code = os.waitstatus_to_exitcode(status)
-            send_message(control, Message.EXITED, max(0, -code))
+            send_message(control, PacketKind.EXITED, max(0, -code))
             os._exit(code if code >= 0 else 128 - code)
 
 
-def send_message(control: socket.socket, message: Message, number: int) -> None:
+def send_message(control: socket.socket, message: PacketKind, number: int) -> None:
     """Send a message without waiting, because the other side may be suspended or may have exited."""
     with suppress(OSError):
         control.send(bytes([message, number]), socket.MSG_DONTWAIT)

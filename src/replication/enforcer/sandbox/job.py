@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from replication.enforcer.sandbox.init import Message, send_message
+from replication.enforcer.sandbox.init import PacketKind, send_message
 from replication.enforcer.sandbox.process_tree import BLOCKED, FORWARDED, SENT_BY_KERNEL, TERMINATING
 from replication.enforcer.sandbox.streams import READ_BYTES, Copy, Streams, advance, flush
 
@@ -102,7 +102,7 @@ class Job:
         if self._terminal and self._terminal.is_wanted and self._terminal.is_foreground():
             self._terminal.take()
         with suppress(ConnectionError):  # A hold has already ended the sandbox.
-            socket.send_fds(self._control, [bytes([Message.START, self._has_keyboard])], self._streams.inside)
+            socket.send_fds(self._control, [bytes([PacketKind.START, self._has_keyboard])], self._streams.inside)
         for descriptor in self._streams.inside:
             os.close(descriptor)
 
@@ -138,16 +138,16 @@ class Job:
         if number == signal.SIGWINCH and self._terminal:
             self._terminal.copy_size()
             if not self._has_keyboard:  # The pseudo-terminal signals only its foreground.
-                self._send(Message.SIGNAL_GROUP, number)
+                self._send(PacketKind.SIGNAL_GROUP, number)
         elif number == signal.SIGCONT:
             self._received.discard(signal.SIGTSTP)  # `fg` can arrive before the report that the program has stopped.
             if self._terminal and self._terminal.is_taken and self._terminal.is_foreground():
                 self._terminal.take()  # After a SIGSTOP, the shell has restored its own settings.
             self._continue()
         elif number in FORWARDED:
-            self._send(Message.SIGNAL_GROUP if origin == SENT_BY_KERNEL else Message.SIGNAL, number)
+            self._send(PacketKind.SIGNAL_GROUP if origin == SENT_BY_KERNEL else PacketKind.SIGNAL, number)
         elif number != signal.SIGCHLD:
-            self._send(Message.SIGNAL_GROUP, number)
+            self._send(PacketKind.SIGNAL_GROUP, number)
 
     def _on_packet(self) -> bool:
         """Handle one packet, and return whether the init is still running."""
@@ -156,11 +156,11 @@ class Job:
         except ConnectionResetError:  # The init left packets unread. Its own last packets follow this error.
             return True
         match tuple(packet):
-            case (Message.NOT_STARTED, number):
+            case (PacketKind.NOT_STARTED, number):
                 raise OSError(number, os.strerror(number))
-            case (Message.STOPPED, number):
+            case (PacketKind.STOPPED, number):
                 self._on_stop(number)
-            case (Message.EXITED, number):
+            case (PacketKind.EXITED, number):
                 self._exit_signal = number
         return bool(packet)
 
@@ -168,7 +168,7 @@ class Job:
         if self._terminal and number in _NEEDS_TERMINAL:
             self._terminal.is_wanted = True
             if not self._terminal.is_foreground() and not self._stop(number, whole_job=True):
-                self._send(Message.SIGNAL_GROUP, signal.SIGHUP)  # No shell is left to hand over the terminal.
+                self._send(PacketKind.SIGNAL_GROUP, signal.SIGHUP)  # No shell is left to hand over the terminal.
         elif self._has_keyboard or signal.SIGTSTP in self._received:
             self._received.discard(signal.SIGTSTP)
             # In raw mode, Ctrl-Z has reached only the program, but the shell waits for all commands of the job.
@@ -193,7 +193,7 @@ class Job:
 
     def _continue(self) -> None:
         self._follow_foreground()
-        self._send(Message.SIGNAL_GROUP, signal.SIGCONT)
+        self._send(PacketKind.SIGNAL_GROUP, signal.SIGCONT)
 
     def _follow_foreground(self) -> None:
         if not self._terminal:
@@ -202,11 +202,11 @@ class Job:
             self._release_terminal()
         elif self._terminal.is_wanted and not self._terminal.is_taken:
             self._terminal.take()
-            self._send(Message.FOREGROUND, 1)
+            self._send(PacketKind.FOREGROUND, 1)
 
     def _release_terminal(self) -> None:
         if self._has_keyboard:
-            self._send(Message.FOREGROUND, 0)
+            self._send(PacketKind.FOREGROUND, 0)
         if self._terminal:
             self._terminal.release()
 

@@ -6,7 +6,7 @@ A request passes through these modules:
 2. `server` has `callers` identify the caller, by the listener or by a token from `tokens`.
 3. `accounts` bounds the caller's memory, and its calls at the voters.
 4. An adapter translates the request into tool calls.
-5. `adapter.Request.decide` requests the permit. It is the only path from an adapter to the enforcer.
+5. `adapter.AdapterRequest.decide` requests the permit. It is the only path from an adapter to the enforcer.
 
 The adapters are `native`, `forward_auth` and `hooks`. `service` lists their routes and runs the process, and
 `follower` keeps the status list fresh.

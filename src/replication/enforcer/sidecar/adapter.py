@@ -52,7 +52,7 @@ from agent_consensus.values import parse_json
 from replication.enforcer.errors import NotAuthenticatedError
 from replication.enforcer.permits.store import Scope
 from replication.enforcer.sidecar.accounts import Account
-from replication.enforcer.sidecar.callers import Caller, Headers, header_values
+from replication.enforcer.sidecar.callers import Headers, SidecarCaller, header_values
 from replication.errors import (
     InvalidToolCallError,
     PermitDeniedError,
@@ -92,7 +92,7 @@ _STATUS_BY_OUTCOME: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
+class AdapterResponse:
     """An HTTP response with a JSON body."""
 
     status: int
@@ -100,9 +100,11 @@ class Response:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-def json_response(document: object, status: int = HTTPStatus.OK, headers: Mapping[str, str] | None = None) -> Response:
+def json_response(
+    document: object, status: int = HTTPStatus.OK, headers: Mapping[str, str] | None = None
+) -> AdapterResponse:
     """Return a response whose body is `document` as JSON."""
-    return Response(status, msgspec.json.encode(document), headers or {})
+    return AdapterResponse(status, msgspec.json.encode(document), headers or {})
 
 
 def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
@@ -116,7 +118,7 @@ def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
 
 def error_response(
     error: PermitError, idempotency_key: str = "", call: PendingCall | None = None, unrecognized: Sequence[str] = ()
-) -> Response:
+) -> AdapterResponse:
     """Return an error in the format of the native API. Pass `call` only if an application reads it, and no model."""
     refusal = structs.replace(describe(error, idempotency_key), call=call, unrecognized=list(unrecognized))
     if isinstance(error, NotAuthenticatedError):
@@ -170,7 +172,7 @@ class Backend:
 
 
 @dataclass(slots=True)
-class Request:
+class AdapterRequest:
     """A request whose body has been read, and the operations that an adapter may perform for its caller.
 
     The server creates one for each HTTP request, and passes it to the route's handler on the event loop. The handler
@@ -187,12 +189,12 @@ class Request:
     body: bytes
     deadline: float
     """The time on the event loop's clock at which the server stops the handler and refuses the request."""
-    _caller: Caller | None
+    _caller: SidecarCaller | None
     _account: Account
     _backend: Backend
 
     @property
-    def caller(self) -> Caller:
+    def caller(self) -> SidecarCaller:
         """The authenticated caller. Only a public route can have none."""
         if self._caller is None:
             raise NotAuthenticatedError("the request is not authenticated")
@@ -416,9 +418,9 @@ class Route:
 
     method: str
     path: str
-    handle: Callable[[Request], Awaitable[Response]]
+    handle: Callable[[AdapterRequest], Awaitable[AdapterResponse]]
     """The handler. It is canceled if the client disconnects, which does not withdraw a pending call."""
-    refuse: Callable[[PermitError], Response] = error_response
+    refuse: Callable[[PermitError], AdapterResponse] = error_response
     """The function that formats every failure: the handler's errors, a missing token, a quota, a timeout or a bug."""
     timeout_seconds: float = 25.0
     """The time from the request's arrival within which the server responds. Keep it below the client's timeout."""

@@ -15,7 +15,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, MAX_PARTS, c
 from agent_consensus.protocol import AGENT_HEADER
 from replication._util.addresses import UNIX
 from replication.enforcer.errors import NotAuthenticatedError
-from replication.enforcer.sidecar.tokens import TOKEN, Grant, TokenStore
+from replication.enforcer.sidecar.tokens import TOKEN, TokenIdentity, TokenStore
 from replication.errors import CallerError, InvalidToolCallError
 
 
@@ -54,7 +54,7 @@ class ListenerSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class SidecarCaller:
     """An authenticated caller of the sidecar, as `authenticate` returns it.
 
     Pass every agent name from a request through `agent`, which rejects the names that this caller may not use.
@@ -92,7 +92,7 @@ class Caller:
         return name
 
 
-ANY_AGENT: Final = Caller(EVERY_TARGET, EVERY_TARGET, 1)
+ANY_AGENT: Final = SidecarCaller(EVERY_TARGET, EVERY_TARGET, 1)
 """A caller at a socket for any agent whose request has neither a token nor the header that names the agent."""
 
 
@@ -111,7 +111,7 @@ def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore
     return "" if grant is None else _caller_of(grant).account
 
 
-def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
+def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens: TokenStore | None) -> SidecarCaller:
     """Identify the caller of a request.
 
     Raises:
@@ -128,25 +128,25 @@ def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens
         raise InvalidToolCallError(f"the header {AGENT_HEADER} must name exactly one agent")
     agent = caller.agent(names[0])
     account = agent.partition("/")[0] if caller.family == EVERY_TARGET else caller.account
-    return Caller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
+    return SidecarCaller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
 
 
-def _caller_of(grant: Grant) -> Caller:
+def _caller_of(grant: TokenIdentity) -> SidecarCaller:
     if grant.is_gateway:
-        return Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
-    return Caller(grant.name, grant.name, grant.name.count("/") + 1)
+        return SidecarCaller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
+    return SidecarCaller(grant.name, grant.name, grant.name.count("/") + 1)
 
 
-def _grant(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:
+def _grant(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> TokenIdentity | None:
     """Return the identity that the listener or the token proves, or None if the listener lets the caller choose."""
     if token is None and not listener.needs_token:
-        return None if listener.agent is None else Grant(listener.agent)
+        return None if listener.agent is None else TokenIdentity(listener.agent)
     grant = tokens.look_up(token) if token and tokens else None
     if grant is None:
         problem = "the sidecar needs a token" if token is None else "the sidecar token is unknown or revoked"
         place = "as the first part of the path" if listener.is_forward_auth else "as Authorization: Bearer TOKEN"
         raise NotAuthenticatedError(f"{problem}. Create a token with acp sidecar token AGENT, and send it {place}")
-    if listener.agent is not None and grant != Grant(listener.agent):
+    if listener.agent is not None and grant != TokenIdentity(listener.agent):
         raise NotAuthenticatedError(f"this listener serves only {listener.agent}, but the token is for another caller")
     return grant
 

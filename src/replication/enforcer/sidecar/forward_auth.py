@@ -25,8 +25,8 @@ from agent_consensus.values import encode_arguments, parse_json
 from replication._util.logs import LimitedLog
 from replication.enforcer.gate.gate import MAX_NAMED_HOLDS, GateResult
 from replication.enforcer.sidecar.adapter import (
-    Request,
-    Response,
+    AdapterRequest,
+    AdapterResponse,
     Route,
     error_response,
     json_response,
@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 _logged_refusals = LimitedLog(_log, 60)
 
 
-async def _authorize(request: Request) -> Response:
+async def _authorize(request: AdapterRequest) -> AdapterResponse:
     route = _PATH.fullmatch(request.path)
     if route is None:
         raise InvalidToolCallError("the gateway must name the tool in the path: /TOKEN/permit/TOOL or /TOKEN/gate/TOOL")
@@ -66,7 +66,7 @@ async def _authorize(request: Request) -> Response:
     return _allowed()
 
 
-def _check_gate(result: GateResult, tool: str) -> Response:
+def _check_gate(result: GateResult, tool: str) -> AdapterResponse:
     try:
         require_allowed(result, tool)
         response = _allowed()
@@ -78,7 +78,7 @@ def _check_gate(result: GateResult, tool: str) -> Response:
     return replace(response, headers={**response.headers, "X-Acp-Decision": decisions}) if decisions else response
 
 
-async def _read_call(request: Request, tool: str, appended_path: str | None, key: str) -> ToolCall:
+async def _read_call(request: AdapterRequest, tool: str, appended_path: str | None, key: str) -> ToolCall:
     agent = request.caller.agent()
     target = _original_target(request, appended_path)
     _require_plain_body(request)
@@ -91,7 +91,7 @@ async def _read_call(request: Request, tool: str, appended_path: str | None, key
     )
 
 
-def _original_target(request: Request, appended_path: str | None) -> dict[str, str]:
+def _original_target(request: AdapterRequest, appended_path: str | None) -> dict[str, str]:
     """Return the method and path of the agent's request, which must have no query."""
     targets = [target for target in (appended_path, *map(request.header, _FORWARDED_TARGETS)) if target]
     if not targets:
@@ -104,7 +104,7 @@ def _original_target(request: Request, appended_path: str | None) -> dict[str, s
     return {"method": method, "path": targets[0]}
 
 
-def _require_plain_body(request: Request) -> None:
+def _require_plain_body(request: AdapterRequest) -> None:
     """Raise `InvalidToolCallError` unless the tool's server will read the same JSON body as the voters."""
     if not request.body or request.header("X-Envoy-Auth-Partial-Body") not in (None, "false"):
         raise InvalidToolCallError(
@@ -133,16 +133,16 @@ def _read_arguments(body: bytes) -> bytes:
     return encode_arguments(arguments)
 
 
-def _allowed() -> Response:
+def _allowed() -> AdapterResponse:
     return json_response({"outcome": "allowed"}, headers={"X-Acp-Outcome": "allowed"})
 
 
-def _refuse(error: PermitError, idempotency_key: str = "") -> Response:
+def _refuse(error: PermitError, idempotency_key: str = "") -> AdapterResponse:
     response = error_response(error, idempotency_key)
     # Some gateways can be set to forward a request after a 5xx, and an agent can cause one by exceeding its quota.
     is_outage = response.status == HTTPStatus.SERVICE_UNAVAILABLE
     status = HTTPStatus.FAILED_DEPENDENCY if is_outage else response.status
-    return Response(status, response.body, {**response.headers, "X-Acp-Outcome": outcome_of(error)})
+    return AdapterResponse(status, response.body, {**response.headers, "X-Acp-Outcome": outcome_of(error)})
 
 
 ROUTE: Final = Route("*", "*", _authorize, _refuse)

@@ -21,7 +21,14 @@ from agent_consensus.protocol import Outcome
 from agent_consensus.values import encode_arguments
 from replication.enforcer.hooks.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY
 from replication.enforcer.hooks.hook_config import EVENTS, ClientName
-from replication.enforcer.sidecar.adapter import Request, Response, Route, describe, error_response, read_body
+from replication.enforcer.sidecar.adapter import (
+    AdapterRequest,
+    AdapterResponse,
+    Route,
+    describe,
+    error_response,
+    read_body,
+)
 from replication.enforcer.sidecar.callers import ANY_AGENT
 from replication.errors import InvalidToolCallError, PermitError
 
@@ -52,7 +59,7 @@ class _McpContext(Struct, frozen=True):
     tool_name: _Text
 
 
-class _Event(Struct, frozen=True):
+class _HookEvent(Struct, frozen=True):
     """The fields of a hook event that the adapter reads. The clients add others in most releases."""
 
     hook_event_name: str
@@ -82,7 +89,7 @@ class _Body(Struct, frozen=True, forbid_unknown_fields=True):
     project: _Path
     cwd: _Path
     paths: Annotated[dict[_Label, _Path], Meta(max_length=len(PATH_ARGUMENTS))]
-    event: _Event
+    event: _HookEvent
 
 
 def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> ToolCall:
@@ -109,15 +116,15 @@ def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> T
     )
 
 
-async def _handle(client: ClientName, request: Request) -> Response:
+async def _handle(client: ClientName, request: AdapterRequest) -> AdapterResponse:
     request.require_json()
     agent = request.caller.agent(client if request.caller == ANY_AGENT else "")  # A hook event names no agent.
     call = await request.parse(read_call, client, agent, request.sidecar_dir)
     await request.decide(call)
-    return Response(HTTPStatus.OK, PERMITTED_BODY)
+    return AdapterResponse(HTTPStatus.OK, PERMITTED_BODY)
 
 
-def _refuse(error: PermitError) -> Response:
+def _refuse(error: PermitError) -> AdapterResponse:
     """Return the error of the native API, with a message that also tells the model how to continue."""
     refusal = describe(error)
     message = f"{refusal.message.rstrip('.')}. {_ADVICE[refusal.outcome]}"

@@ -37,8 +37,8 @@ from agent_consensus.values import encode_arguments
 from replication._util.errors import MalformedError
 from replication._util.version import VERSION
 from replication.enforcer.sidecar.adapter import (
-    Request,
-    Response,
+    AdapterRequest,
+    AdapterResponse,
     Route,
     error_response,
     json_response,
@@ -117,7 +117,7 @@ def _read_call_body(raw: bytes) -> ToolCall:
     return _call_in(read_body(raw, CallBody))
 
 
-async def _permit(request: Request) -> Response:
+async def _permit(request: AdapterRequest) -> AdapterResponse:
     """Request a permit for a tool call."""
     call, increment, wait_seconds = await request.parse(_read_permit_body)
     unknown = unrecognized(call.transcript or ())[:MAX_REPORTED_KINDS]
@@ -133,7 +133,7 @@ async def _permit(request: Request) -> Response:
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit), unknown))
 
 
-async def _withdraw(request: Request) -> Response:
+async def _withdraw(request: AdapterRequest) -> AdapterResponse:
     """Withdraw a tool call if it is pending. The request also succeeds if no such call exists."""
     call = await request.parse(_read_call_body)
     if not call.conversation and not call.idempotency_key:
@@ -142,30 +142,30 @@ async def _withdraw(request: Request) -> Response:
     return json_response(Done(ok=True))
 
 
-async def _pending(request: Request) -> Response:
+async def _pending(request: AdapterRequest) -> AdapterResponse:
     """List up to 128 pending calls. `wait_seconds` ends when one of them is decided or none is left."""
     return json_response(CallList(await request.pending_calls(await request.parse(read_body, CallQuery))))
 
 
-async def _next_decision(request: Request) -> Response:
+async def _next_decision(request: AdapterRequest) -> AdapterResponse:
     """Return at most one decided call. Unless it is resumed or withdrawn, it is returned again after 60 seconds."""
     call = await request.next_decision(await request.parse(read_body, CallQuery))
     return json_response(CallList([] if call is None else [call]))
 
 
-async def _withdraw_pending(request: Request) -> Response:
+async def _withdraw_pending(request: AdapterRequest) -> AdapterResponse:
     """Withdraw a pending call by its ID. The request also succeeds if the caller has no such call."""
     await request.withdraw_pending(await request.parse(read_body, CallReference))
     return json_response(Done(ok=True))
 
 
-async def _confirm(request: Request) -> Response:
+async def _confirm(request: AdapterRequest) -> AdapterResponse:
     """Record the user's confirmation of a pending call. The tool may run only after a repeated request for a permit."""
     await request.confirm(await request.parse(read_body, Confirmation))
     return json_response(Done(ok=True))
 
 
-async def _status(request: Request) -> Response:
+async def _status(request: AdapterRequest) -> AdapterResponse:
     """Return the status of the caller or of one of its sub-agents."""
     parameters = parse_qsl(request.query[:1024], keep_blank_values=True)
     if len(parameters) > 1 or any(key != "agent" or not value for key, value in parameters):
@@ -176,7 +176,7 @@ async def _status(request: Request) -> Response:
     )
 
 
-async def _health(request: Request) -> Response:
+async def _health(request: AdapterRequest) -> AdapterResponse:
     """Report whether the status list is fresh and the store of calls is usable. Holds do not affect the result."""
     result = request.check_all()
     if result.status is AgentStatus.UNVERIFIABLE:
@@ -185,8 +185,8 @@ async def _health(request: Request) -> Response:
     return json_response(Done(ok=True))
 
 
-async def _openapi(_request: Request) -> Response:
-    return Response(HTTPStatus.OK, openapi_document())
+async def _openapi(_request: AdapterRequest) -> AdapterResponse:
+    return AdapterResponse(HTTPStatus.OK, openapi_document())
 
 
 _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {

@@ -20,12 +20,12 @@ from weakref import WeakValueDictionary
 from agent_consensus.protocol import KEEP_ALIVE_SECONDS, MAX_BODY_BYTES
 from replication._util.addresses import is_loopback
 from replication._util.http import Message, Receive, Send, connection_of, serve_http
-from replication._util.listener import ANONYMOUS, MAX_CONNECTIONS, Connection, connection_limit
+from replication._util.listener import ANONYMOUS, MAX_CONNECTIONS, AcceptedConnection, connection_limit
 from replication._util.logs import LimitedLog
 from replication.enforcer.sidecar import forward_auth
 from replication.enforcer.sidecar.accounts import MAX_OPEN_BYTES, Account
-from replication.enforcer.sidecar.adapter import Backend, Request, Response, Route, error_response
-from replication.enforcer.sidecar.callers import Caller, ListenerSettings, authenticate, presumed_account
+from replication.enforcer.sidecar.adapter import AdapterRequest, AdapterResponse, Backend, Route, error_response
+from replication.enforcer.sidecar.callers import ListenerSettings, SidecarCaller, authenticate, presumed_account
 from replication.enforcer.sidecar.tokens import TOKEN_PREFIX, TokenStore
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
 from replication.protocol.schema.secrets import mask_text
@@ -61,7 +61,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Exchange:
+class _ServedRequest:
     """One request, from the arrival of its head until the client has read the response."""
 
     scope: Message
@@ -80,7 +80,7 @@ class _Exchange:
             self.account.open_bytes += size
 
 
-class Server:
+class SidecarServer:
     """The HTTP server for all listeners of one sidecar.
 
     `acp sidecar` and the broker of `acp run` each create one server, and await `serve` with their bound sockets. For
@@ -125,18 +125,18 @@ class Server:
         if (task := asyncio.current_task()) is not None:
             connection.on_lost = task.cancel
         listener = self._listeners[connection.listener]
-        exchange = _Exchange(scope, dict(scope["headers"]), listener, scope["raw_path"].decode())
+        exchange = _ServedRequest(scope, dict(scope["headers"]), listener, scope["raw_path"].decode())
         try:
             with suppress(asyncio.CancelledError):
                 await _send_response(exchange, await self._respond(exchange, receive), receive, send)
         finally:
             exchange.count(-exchange.counted_bytes)
 
-    def _identify(self, connection: Connection, data: bytes) -> str:
+    def _identify(self, connection: AcceptedConnection, data: bytes) -> str:
         account = presumed_account(data, self._listeners[connection.listener], self._tokens)
         return account or (HEALTH_CHECKS if data.startswith(b"GET /healthz ") else ANONYMOUS)
 
-    async def _respond(self, exchange: _Exchange, receive: Receive) -> Response:
+    async def _respond(self, exchange: _ServedRequest, receive: Receive) -> AdapterResponse:
         found = self._routes.get((exchange.scope["method"], exchange.path), _NOT_FOUND)
         route = forward_auth.ROUTE if exchange.listener.is_forward_auth else found
         deadline = asyncio.get_running_loop().time() + route.timeout_seconds
@@ -154,7 +154,9 @@ class Server:
             self._warnings.warning("cannot handle a request: %s\n%s", type(error).__name__, frames, topic="internal")
             return route.refuse(PermitUnavailableError("the sidecar had an internal error. See its log"))
 
-    async def _handle(self, exchange: _Exchange, route: Route, receive: Receive, deadline: float) -> Response:
+    async def _handle(
+        self, exchange: _ServedRequest, route: Route, receive: Receive, deadline: float
+    ) -> AdapterResponse:
         scope = exchange.scope
         caller = self._authenticate(exchange, route)
         name = ANONYMOUS if caller is None else caller.account
@@ -183,13 +185,13 @@ class Server:
                 self._uncollected_bytes = 0
                 gc.collect()
             target = scope["method"], exchange.path, scope["query_string"].decode()
-            request = Request(*target, scope["headers"], bytes(body), deadline, caller, account, self._backend)
+            request = AdapterRequest(*target, scope["headers"], bytes(body), deadline, caller, account, self._backend)
             body.clear()
             return await route.handle(request)
         finally:
             account.open_requests -= 1
 
-    def _authenticate(self, exchange: _Exchange, route: Route) -> Caller | None:
+    def _authenticate(self, exchange: _ServedRequest, route: Route) -> SidecarCaller | None:
         """Return the caller, or None if the route is public and the request is not authenticated."""
         try:
             return authenticate(exchange.path, exchange.scope["headers"], exchange.listener, self._tokens)
@@ -209,7 +211,7 @@ class Server:
         return PermitUnavailableError(f"{problem}. Try again later")
 
 
-async def _send_response(exchange: _Exchange, response: Response, receive: Receive, send: Send) -> None:
+async def _send_response(exchange: _ServedRequest, response: AdapterResponse, receive: Receive, send: Send) -> None:
     # The server discards the unread rest of a refused request, but these headers make it unclear where that rest ends.
     is_unclear = b"expect" in exchange.headers or b"transfer-encoding" in exchange.headers
     headers = [
@@ -262,7 +264,7 @@ def _is_loopback_host(host: bytes) -> bool:
         return False
 
 
-async def _not_found(request: Request) -> Response:
+async def _not_found(request: AdapterRequest) -> AdapterResponse:
     # A misconfigured gateway has its token in the path, and passes this message on to the agent.
     path = re.sub(rf"{TOKEN_PREFIX}\w+", "TOKEN", request.path)
     problem = f"the sidecar has no route {request.method:.10} {path!r:.80}. See GET /openapi.json"

@@ -14,7 +14,7 @@ from replication.enforcer.gate.gate import Gate
 from replication.enforcer.sidecar import hooks, native
 from replication.enforcer.sidecar.adapter import Backend, Route
 from replication.enforcer.sidecar.callers import ListenerSettings
-from replication.enforcer.sidecar.server import Server
+from replication.enforcer.sidecar.server import SidecarServer
 from replication.enforcer.sidecar.tokens import TokenStore
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ async def serve(
         if enforcer is not None:
             stack.push_async_callback(enforcer.close)
         sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
-        server = Server(Backend(gate, enforcer), ROUTES, tokens, max_open_requests)
+        server = SidecarServer(Backend(gate, enforcer), ROUTES, tokens, max_open_requests)
         gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
         gc.set_threshold(GC_THRESHOLD)
         _log.info("listening on %s", ", ".join(map(_describe, listeners)))

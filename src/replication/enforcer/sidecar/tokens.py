@@ -23,7 +23,7 @@ TOKEN_PREFIX: Final = "acp_"  # noqa: S105  # Not a secret. It lets secret scann
 TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{64}}")
 
 
-class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TokenIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The identity that a token proves."""
 
     name: str
@@ -54,14 +54,14 @@ class TokenStore:
         token = TOKEN_PREFIX + secrets.token_hex(32)
         self.path.mkdir(mode=0o700, exist_ok=True)
         self.require_private()
-        write_private(self._file_of(token), msgspec.json.encode(Grant(name, is_gateway)))
+        write_private(self._file_of(token), msgspec.json.encode(TokenIdentity(name, is_gateway)))
         return token
 
-    def look_up(self, token: str) -> Grant | None:
+    def look_up(self, token: str) -> TokenIdentity | None:
         """Return the identity that a token proves, or None if the token is unknown, revoked or unreadable."""
         return _read_grant(self._file_of(token)) if TOKEN.fullmatch(token) else None
 
-    def grants(self) -> dict[Path, Grant]:
+    def grants(self) -> dict[Path, TokenIdentity]:
         """Return the identity of every valid token, by the token's file."""
         files = self.path.iterdir() if self.path.exists() else ()
         return {file: grant for file in files if (grant := _read_grant(file)) is not None}
@@ -85,9 +85,9 @@ class TokenStore:
         return self.path / f"{sha256(token.encode()).hexdigest()}.json"
 
 
-def _read_grant(file: Path) -> Grant | None:
+def _read_grant(file: Path) -> TokenIdentity | None:
     try:
-        grant = msgspec.json.decode(file.read_bytes(), type=Grant)
+        grant = msgspec.json.decode(file.read_bytes(), type=TokenIdentity)
     except (OSError, msgspec.DecodeError):
         return None
     return grant if is_agent(grant.name) else None

@@ -30,7 +30,7 @@ STORED_BYTES: Final = 5 * 1024
 """The space that a counted call with the longest names takes in the node's database, with its overflow page."""
 
 
-class Cause(StrEnum):
+class CountReason(StrEnum):
     """The reason why a tool call counts against its agent."""
 
     DENIED = "denied"
@@ -62,7 +62,7 @@ class CountedCall(CanonicalStruct, frozen=True):
     root: str
     agent: str
     tool: str
-    cause: Cause
+    cause: CountReason
     time_ms: int
     checks: tuple[str, ...] = ()
     proposal_id: str = ""

@@ -18,13 +18,13 @@ from msgspec import structs
 
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
-from replication.api.messages import QuotaUsage, Refusal
+from replication.api.messages import LedgerRefusal, QuotaUsage
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.quotas import Part
-from replication.protocol.ledger.results import Outcome, Reason
+from replication.protocol.ledger.results import CommandOutcome, Reason
 from replication.protocol.ledger.state import Payer, State
 from replication.protocol.ledger.validate import check_proposal
 from replication.protocol.schema.epochs import UpdateRules
@@ -63,20 +63,20 @@ class Operation(StrEnum):
     """A change of the voting rules on the local socket."""
 
 
-def refusals(state: State, voter: str, now_ms: int) -> tuple[Refusal, ...]:
+def refusals(state: State, voter: str, now_ms: int) -> tuple[LedgerRefusal, ...]:
     """Return what the ledger would refuse if `voter` proposed it at `now_ms`.
 
     If an operation is refused even for a new party, the result names no individual parties for that operation.
     """
     state = state.at(max(now_ms, state.floor_ms))
-    found: dict[tuple[Operation, str, str], Refusal] = {}
+    found: dict[tuple[Operation, str, str], LedgerRefusal] = {}
     for operation, client, agent in dict.fromkeys(_trials(state, voter)):
         if (operation, "", "") in found or (operation, client, "") in found:
             continue
         outcome = _admit(state, _proposal(state, voter, operation, client or _NEWCOMER, agent or _NEWCOMER))
         # A blocked agent or a locked target results from normal voting, so neither is reported as a problem.
         if outcome is not None and outcome.reason not in (Reason.AGENT_BLOCKED, Reason.TARGET_LOCKED):
-            found[operation, client, agent] = Refusal(operation, outcome.reason, outcome.message, client, agent)
+            found[operation, client, agent] = LedgerRefusal(operation, outcome.reason, outcome.message, client, agent)
     return tuple(found.values())
 
 
@@ -174,7 +174,7 @@ def _proposal(state: State, voter: str, operation: Operation, client: str, agent
             return structs.replace(draft, action=GOVERNANCE, evidence=evidence, requested_by=LOCAL_OPERATOR)
 
 
-def _admit(state: State, proposal: Proposal) -> Outcome | None:
+def _admit(state: State, proposal: Proposal) -> CommandOutcome | None:
     """Return the refusal of a proposal, or None. As in the `Propose` RPC, the reserve pays if the share does not."""
     outcome = check_proposal(state, proposal).outcome
     reserved = None if outcome is None else quotas.from_reserve(proposal, outcome.reason)

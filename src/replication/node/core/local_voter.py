@@ -41,7 +41,7 @@ from replication.protocol.ledger.admission import count_fitting, read_command
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.quotas import longest_ballot
-from replication.protocol.ledger.results import Outcome, Reason, refused
+from replication.protocol.ledger.results import CommandOutcome, Reason, refused
 from replication.protocol.ledger.sizes import ballot_length
 from replication.protocol.ledger.state import OpenProposal
 from replication.protocol.ledger.totals import exceedable
@@ -357,7 +357,7 @@ class LocalVoter:
 
     def cast(
         self, digest: str, value: VoteValue, reason: str, now_ms: int, request: str = "", requested_by: str = ""
-    ) -> Outcome | None:
+    ) -> CommandOutcome | None:
         """Cast a manual vote on a proposal.
 
         Repeating the latest vote does not cast a new vote. Neither does repeating a `request` ID, even if another vote
@@ -385,7 +385,11 @@ class LocalVoter:
         last = tracked.vote or (None if recorded is None else recorded.vote)
         is_retry = bool(request) and request in tracked.requests
         if last is not None and (is_retry or (last.value, last.reason) == (value.value, reason)):
-            return None if recorded is None or recorded.vote != last else Outcome(True, "", "", item.id, recorded.entry)
+            return (
+                None
+                if recorded is None or recorded.vote != last
+                else CommandOutcome(True, "", "", item.id, recorded.entry)
+            )
         if last is not None and (recorded is None or recorded.vote != last):
             return refused(
                 Reason.ALREADY_VOTED, f"{self._voter} already has a pending {last.value} vote on {item.id}", item.id
@@ -488,7 +492,7 @@ class LocalVoter:
 
     # ------------------------------------------------------------------------------------------------------- helpers
 
-    def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:
+    def _require_tool_approvers(self, item: OpenProposal) -> CommandOutcome | None:
         """Refuse a manual approval that would bypass the approvers whom the policy file names."""
         groups = " and ".join(mandatory_groups(self.approver_policy, item.proposal))
         choice = self._approvers_vote(item)

@@ -34,7 +34,14 @@ from replication.api.messages import ApproverPolicy
 from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, VoteValue
-from replication.node.core.call_counts import DEFAULT_MAX_CALLS, STORED_BYTES, CallCounts, Cause, CountedCall, CountRule
+from replication.node.core.call_counts import (
+    DEFAULT_MAX_CALLS,
+    STORED_BYTES,
+    CallCounts,
+    CountedCall,
+    CountReason,
+    CountRule,
+)
 from replication.node.storage.volume import headroom_bytes
 from replication.policy.approvers import groups_for
 from replication.policy.file.loading import PolicySet
@@ -123,7 +130,7 @@ class QuarantineStats:
 
 
 @dataclass(slots=True)
-class _Case:
+class _SupportedQuarantine:
     """A quarantine that is supported but not in force.
 
     Attributes:
@@ -180,7 +187,7 @@ class QuarantinePolicy:
         self._seed = seed
         self._max_calls = max_calls
         self._counts = CallCounts(self._rule, stored)
-        self._cases: dict[str, _Case] = {}
+        self._cases: dict[str, _SupportedQuarantine] = {}
         self._slots: dict[str, _Slot] = {}
         self._own: dict[str, str] = {}
         """This voter's open automatic proposals, by digest."""
@@ -214,7 +221,11 @@ class QuarantinePolicy:
         self._policy = policy
         self._counts.expire(now_ms)
         targets = dict.fromkeys(call.root for call in self._counts)
-        self._cases = {target: self._cases.get(target, _Case()) for target in targets if self._support(target, now_ms)}
+        self._cases = {
+            target: self._cases.get(target, _SupportedQuarantine())
+            for target in targets
+            if self._support(target, now_ms)
+        }
         self._unsupported.update(digest for digest, target in self._own.items() if target not in self._cases)
         self._has_new_block = bool(self._own)
 
@@ -223,7 +234,8 @@ class QuarantinePolicy:
         root = request.account
         key = _call_key(request)
         self._add(
-            state, CountedCall(key, request.enforcer, root, request.agent, request.tool, Cause.DENIED, now_ms, checks)
+            state,
+            CountedCall(key, request.enforcer, root, request.agent, request.tool, CountReason.DENIED, now_ms, checks),
         )
 
     def committed(
@@ -369,7 +381,7 @@ class QuarantinePolicy:
         root = account_of(agent, call.fixed_parts)
         self._add(
             execution.base,
-            CountedCall(key, enforcer, root, agent, call.tool, Cause.MARKED, state.time_ms, (), item.id),
+            CountedCall(key, enforcer, root, agent, call.tool, CountReason.MARKED, state.time_ms, (), item.id),
         )
 
     def _add(self, state: State, call: CountedCall) -> None:
@@ -382,7 +394,7 @@ class QuarantinePolicy:
 
     def _open_case(self, target: str, now_ms: int) -> None:
         if target in self._cases or self._support(target, now_ms):
-            self._cases.setdefault(target, _Case()).is_declined = False
+            self._cases.setdefault(target, _SupportedQuarantine()).is_declined = False
 
     def _support(self, target: str, now_ms: int) -> list[CountedCall]:
         """Return the calls that support a quarantine, or an empty list if they are below the threshold."""
@@ -405,7 +417,7 @@ class QuarantinePolicy:
             is_seen = digest in state.open and state.open[digest].number <= release.seen
             if is_seen and covers(release.target, target) and target not in self._cases:
                 self._unsupported.add(digest)
-        # An agent that reached the threshold while it was blocked has no `_Case`, so open one now.
+        # An agent that reached the threshold while it was blocked has no `_SupportedQuarantine`, so open one now.
         for target in dict.fromkeys(call.root for call in self._counts):
             if covers(release.target, target):
                 self._open_case(target, state.time_ms)
@@ -491,7 +503,7 @@ class QuarantinePolicy:
         return proposal, disclosure
 
     def _describe(self, target: str, calls: list[CountedCall]) -> str:
-        marked = sum(call.cause is Cause.MARKED for call in calls)
+        marked = sum(call.cause is CountReason.MARKED for call in calls)
         seconds = self._rule(target).window_ms // 1000
         window = f"{seconds} s" if seconds % 60 else f"{seconds // 60} min"
         in_review = f", {marked} of them marked by approvers" if marked else ""

@@ -48,7 +48,7 @@ from replication.protocol.errors import CommandError, MempoolFullError
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.results import Outcome, Reason, refused
+from replication.protocol.ledger.results import CommandOutcome, Reason, refused
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.batching import BatchTimer
@@ -127,7 +127,7 @@ class Ready:
     """Messages that depend on no unwritten state, and can therefore be sent before the write."""
     write: Write = field(default_factory=Write)
     send: list[Send] = field(default_factory=list)
-    replies: list[tuple[Ticket, Outcome | ReplicationError]] = field(default_factory=list)
+    replies: list[tuple[Ticket, CommandOutcome | ReplicationError]] = field(default_factory=list)
     fetches: list[Fetch] = field(default_factory=list)
     state: SafetyState | None = None
 
@@ -217,7 +217,7 @@ class Core:
         self._vote_waiters: dict[str, list[Ticket]] = {}
         """The tickets that wait for a manual vote to be committed, by proposal digest."""
         self._decision_waiters: dict[str, list[Ticket]] = {}
-        self._replies: list[tuple[Ticket, Outcome | ReplicationError]] = []
+        self._replies: list[tuple[Ticket, CommandOutcome | ReplicationError]] = []
         self._epoch = application.epoch.number
         self._last_sweep_ms = 0
         self._tick_ms = 0
@@ -517,7 +517,7 @@ class Core:
         """
         known = self.application.state.known(digest)
         if isinstance(known, FinishedProposal):
-            self._replies.append((ticket, Outcome(self._is_decided(known))))
+            self._replies.append((ticket, CommandOutcome(self._is_decided(known))))
         else:
             self._decision_waiters.setdefault(digest, []).append(ticket)
 
@@ -579,7 +579,7 @@ class Core:
         except (CommandError, MempoolFullError, NotSigningError) as error:
             self._replies += [(ticket, error) for waiting in tickets for ticket in waiting]
 
-    def _known_outcomes(self, command: Command, now_ms: int) -> list[Outcome | None]:
+    def _known_outcomes(self, command: Command, now_ms: int) -> list[CommandOutcome | None]:
         """Return the outcomes that are already certain for the items of an uncommitted command.
 
         The list has one element per item, such as a proposal in a batch. The element is None if the outcome is not
@@ -589,7 +589,7 @@ class Core:
             command
         )
 
-    def _resolve(self, own: _Submission, outcomes: Sequence[Outcome | None]) -> bool:
+    def _resolve(self, own: _Submission, outcomes: Sequence[CommandOutcome | None]) -> bool:
         """Reply to the clients of a submitted command whose outcomes are known.
 
         Returns:
@@ -896,7 +896,7 @@ class Core:
             original = self._originals.pop(digest, None)
             if original is not None and is_withdrawn(finished):
                 self._queued_proposals.append((None, self.with_current_time(original[0], now_ms), original[1]))
-            outcome = Outcome(self._is_decided(finished))
+            outcome = CommandOutcome(self._is_decided(finished))
             self._replies += [(ticket, outcome) for ticket in self._decision_waiters.pop(digest, ())]
         if self._vote_waiters:
             self._reply_to_manual_votes()
@@ -909,9 +909,9 @@ class Core:
         for digest in list(self._vote_waiters):
             known = state.known(digest)
             if isinstance(known, OpenProposal) and self.voter in known.votes:
-                outcome = Outcome(True, "", "", known.id, known.votes[self.voter].entry)
+                outcome = CommandOutcome(True, "", "", known.id, known.votes[self.voter].entry)
             elif isinstance(known, FinishedProposal) and self.voter in known.votes:
-                outcome = Outcome(True, "", "", known.id, known.tally)
+                outcome = CommandOutcome(True, "", "", known.id, known.tally)
             elif isinstance(known, FinishedProposal):
                 message = f"{known.id} was decided before the vote was committed"
                 outcome = refused(Reason.PROPOSAL_NOT_OPEN, message, known.id, known.tally)

@@ -34,17 +34,17 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.limits import MAX_BLOCK_LAG
-from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
+from replication._util.listener import AcceptedConnection, HttpResponse, SingleRequestProtocol
 from replication._util.metrics import MetricDescription
 from replication._util.version import VERSION
 from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
-from replication.node.core.call_counts import Cause
+from replication.node.core.call_counts import CountReason
 from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
 from replication.node.permits.core.permit_evaluator import PROBLEM_CAUSES
 from replication.node.permits.verdicts.verdict_counts import VerdictCounts
-from replication.node.runtime.counters import MetricType, RpcMetrics, Totals
+from replication.node.runtime.counters import MetricType, RpcMetrics, WorkCounts
 from replication.node.runtime.peers import SendQueue
 from replication.policy.file.format import LIMIT, RULE
 from replication.protocol.crypto.pki import expiry, lifetime
@@ -55,7 +55,7 @@ FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class MetricsSnapshot:
     """The state of a node at the time of one Prometheus scrape.
 
     Metrics are computed from state that the node keeps anyway. They add no work to ordering, and their cost does not
@@ -77,7 +77,7 @@ class Snapshot:
     summary: Summary
     faulty: frozenset[str]
     executors: int
-    counters: Totals
+    counters: WorkCounts
     invalid_messages: Counter[str]
     certificates: dict[str, bytes]
     queues: Mapping[str, SendQueue]
@@ -107,7 +107,7 @@ class Snapshot:
         return [voter for voter in self.status.voters if voter.id != self.status.node_id and voter.audit_size]
 
 
-_Reader = Callable[[Snapshot], float | Mapping[str, float] | Mapping[tuple[str, str], float] | None]
+_Reader = Callable[[MetricsSnapshot], float | Mapping[str, float] | Mapping[tuple[str, str], float] | None]
 """A function that returns the value of a metric, its values by labels, or None if the metric has no sample."""
 
 _Labels = str | tuple[str, ...]
@@ -126,12 +126,12 @@ def _counter(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> t
     return MetricDescription(name, MetricType.COUNTER, _as_tuple(label), help_text), read
 
 
-def _by_check_and_value(node: Snapshot) -> dict[tuple[str, str], int]:
+def _by_check_and_value(node: MetricsSnapshot) -> dict[tuple[str, str], int]:
     checks = node.verdicts.checks
     return {(check, value.value): counts[value] for check, counts in checks.items() for value in SHOWN_VALUES}
 
 
-def _by_limit_and_state(node: Snapshot) -> dict[tuple[str, str], float]:
+def _by_limit_and_state(node: MetricsSnapshot) -> dict[tuple[str, str], float]:
     """Omit the values of `per`, because callers choose them and metrics need no authentication."""
     fullest = {usage.name: usage for usage in reversed(node.limits)}
     return {
@@ -318,7 +318,7 @@ SNAPSHOT_METRICS: Final = (
         "acp_quarantine_counted_calls_total",
         "The number of distinct attacks that have counted against an agent since the process started: denied by "
         "this voter's policy, or marked by approvers.",
-        lambda node: {cause.value: node.quarantine.counted[cause] for cause in Cause},
+        lambda node: {cause.value: node.quarantine.counted[cause] for cause in CountReason},
         label="cause",
     ),
     _counter(
@@ -455,10 +455,10 @@ SNAPSHOT_METRICS: Final = (
         lambda node: bool(node.status.renewal_error),
     ),
 )
-"""The metrics that are computed from a `Snapshot`, each with the function that reads its value."""
+"""The metrics that are computed from a `MetricsSnapshot`, each with the function that reads its value."""
 
 
-def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+def node_metrics(snapshot: MetricsSnapshot) -> Iterator[Metric]:
     """Yield the `acp_*` metric families of a node."""
     snapshot.verdicts.declare((RULE, LIMIT, *snapshot.policy.checks))
     for description, read in SNAPSHOT_METRICS:
@@ -540,7 +540,7 @@ class MonitoringServer:
 
     def __init__(
         self,
-        take_snapshot: Callable[[], Awaitable[Snapshot]],
+        take_snapshot: Callable[[], Awaitable[MetricsSnapshot]],
         readiness: Callable[[], str | None],
         names: Collection[str] = (),
     ) -> None:
@@ -552,7 +552,7 @@ class MonitoringServer:
         self._rendered_at = -math.inf
         self._render_lock = asyncio.Lock()
 
-    def protocol(self, _connection: Connection) -> asyncio.Protocol:
+    def protocol(self, _connection: AcceptedConnection) -> asyncio.Protocol:
         """Return the asyncio protocol for a connection that a `Listener` has accepted."""
         return SingleRequestProtocol(self.handle)
 

@@ -32,7 +32,7 @@ from replication.node.storage.proofs import decision_certificate, root_proof
 from replication.protocol.errors import CommandError, MempoolFullError
 from replication.protocol.ledger.admission import draft_error
 from replication.protocol.ledger.calls import charge_request_for, find_call, proposal_for
-from replication.protocol.ledger.results import ENDINGS, Outcome, Reason
+from replication.protocol.ledger.results import ENDINGS, CommandOutcome, Reason
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State
 from replication.protocol.ledger.validate import check_proposal
 from replication.protocol.schema.permits import Permit, read_request, withdrawal_hash
@@ -92,7 +92,7 @@ class ApprovalService:
         self._core = driver.core
         self._lines: WeakValueDictionary[tuple[tuple[int, ...], tuple[str, ...]], _Line] = WeakValueDictionary()
         self._orderings: set[asyncio.Task[ApprovalStatus]] = set()
-        self._endings: dict[str, asyncio.Task[Outcome]] = {}
+        self._endings: dict[str, asyncio.Task[CommandOutcome]] = {}
         """The wait for each open proposal. RPCs share it, because the core keeps a request until the proposal ends."""
         self._long_polls = Counter[str]()
         """The number of RPCs that wait for approvers, by enforcement point."""
@@ -231,7 +231,7 @@ class ApprovalService:
     async def _look_up(self, permit: Permit) -> ApprovalStatus | None:
         return await self._driver.read(partial(_recorded_status, permit))
 
-    def _not_proposed(self, outcome: Outcome) -> ApprovalStatus:
+    def _not_proposed(self, outcome: CommandOutcome) -> ApprovalStatus:
         """Return the status of a call whose proposal the ledger rejects."""
         if outcome.reason in (Reason.CALL_TOO_OLD, Reason.AGENT_BLOCKED, Reason.REQUEST_ID_REUSED):
             return self._ended(outcome.message)

@@ -138,7 +138,7 @@ class InlineQuota:
 
 
 @dataclass(slots=True)
-class _Account(Generic[Key]):
+class _QueueAccount(Generic[Key]):
     """The queued requests of one account within an `EnforcerQuota`, and the bytes that they take."""
 
     used_bytes: int = ACCOUNT_OVERHEAD_BYTES
@@ -163,7 +163,7 @@ class EnforcerQuota(Generic[Key]):
         self._pool = pool
         self.queued_bytes = 0
         self.unanswered_bytes = 0
-        self._accounts: dict[str, _Account[Key]] = {}
+        self._accounts: dict[str, _QueueAccount[Key]] = {}
         self._has_room = asyncio.Event()
         self.turn = asyncio.Lock()
 
@@ -186,7 +186,7 @@ class EnforcerQuota(Generic[Key]):
     def enqueue(self, account: str, key: Key, size: int) -> bool:
         """Charge an account for a request that waits for the policy. Return False if the account is full."""
         if account not in self._accounts:
-            self._accounts[account] = _Account()
+            self._accounts[account] = _QueueAccount()
             self._charge(ACCOUNT_OVERHEAD_BYTES)
         usage = self._accounts[account]
         if usage.used_bytes + size > MAX_ACCOUNT_BYTES:

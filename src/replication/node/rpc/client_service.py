@@ -45,14 +45,14 @@ from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.node.runtime.status import RpcReason, field_error
-from replication.node.storage.database import Row, Store
+from replication.node.storage.database import ProposalRow, Store
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.devices import statement_error
 from replication.protocol.ledger.grants import grant_proposal
 from replication.protocol.ledger.quotas import from_reserve
-from replication.protocol.ledger.results import Outcome, Reason
+from replication.protocol.ledger.results import CommandOutcome, Reason
 from replication.protocol.ledger.state import State
 from replication.protocol.ledger.validate import check_device_statement, unknown_device
 from replication.protocol.schema.epochs import Epoch
@@ -121,9 +121,9 @@ class ClientService:
         self._status_list = StatusListService(driver)
         self._requested_ms: dict[str, int] = {}
         """The time at which each executor last requested the status list."""
-        self._votes = IdempotencyCache[Outcome]()
-        self._receipts = IdempotencyCache[Outcome]()
-        self._relaying: dict[bytes, asyncio.Task[Outcome]] = {}
+        self._votes = IdempotencyCache[CommandOutcome]()
+        self._receipts = IdempotencyCache[CommandOutcome]()
+        self._relaying: dict[bytes, asyncio.Task[CommandOutcome]] = {}
         """The task that is submitting each device's pending statement, by device key."""
         self._computing = asyncio.Lock()
         self._check: asyncio.Task[messages.ChainVerification] | None = None
@@ -352,7 +352,7 @@ class ClientService:
         info = await self._propose_for(request, APPROVER + record.approver)
         return messages.StatementInfo(info.id, info.entry)
 
-    async def _relay(self, statement: DeviceStatement) -> Outcome:
+    async def _relay(self, statement: DeviceStatement) -> CommandOutcome:
         """Submit a signed message from an approver's device to be committed to the audit log.
 
         This method first waits for any pending statement from the same device.
@@ -617,7 +617,7 @@ class ClientService:
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
-    async def _order(self, request: Callable[[asyncio.Future[Outcome], int], None]) -> Outcome:
+    async def _order(self, request: Callable[[asyncio.Future[CommandOutcome], int], None]) -> CommandOutcome:
         """Submit a request to the node's state machine and return the outcome.
 
         Raise `RequestRejectedError` on a rejection.
@@ -741,7 +741,7 @@ def _identical_grant(store: Store, grant: messages.Grant) -> str:
     return next((info.proposal_id for info in proposed if info.grant == grant), "")
 
 
-def _accepted(outcome: Outcome) -> Outcome:
+def _accepted(outcome: CommandOutcome) -> CommandOutcome:
     if not outcome.accepted:
         metadata = {"proposal_id": outcome.proposal_id} if outcome.proposal_id else {}
         raise RequestRejectedError(outcome.reason, outcome.message, metadata=metadata)
@@ -764,7 +764,7 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
     return evidence
 
 
-def _row(store: Store, proposal_id: str) -> Row:
+def _row(store: Store, proposal_id: str) -> ProposalRow:
     number = parse_proposal_id(proposal_id)
     row = store.row(number)
     if row is None and len(store.genesis.document.holds) < number <= store.state.proposals:

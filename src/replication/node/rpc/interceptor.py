@@ -50,7 +50,7 @@ from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.counters import RpcMetrics
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
-from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
+from replication.node.runtime.quotas import CALLER, NODE, CallerUsage, ConcurrencyQuota
 from replication.node.runtime.status import RpcReason, abort, failure_of, field_error, reason_for_field
 from replication.node.setup.directory import TlsFiles
 from replication.node.setup.voter_keys import VoterKeys
@@ -201,7 +201,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self._pinned_keys = pinned_keys
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._unknown_method_handler = self._wrap(UNKNOWN_METHOD, grpc.unary_unary_rpc_method_handler(_empty_handler))
-        self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
+        self._accounts: WeakValueDictionary[str, CallerUsage] = WeakValueDictionary()
         self._calls = _Slots("calls", RpcReason.TOO_MANY_CALLS, quotas.CALLS)
         self._streams = _Slots("streams", RpcReason.TOO_MANY_STREAMS, quotas.STREAMS)
         self._permit_streams = _Slots(
@@ -336,7 +336,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         (self._permit_streams if is_sidecar else self._calls).take(caller, context)
         if not caller.is_local:
             self.callers[context.peer()] = caller
-        account = Account(caller.account, cpu=self._cpu_limiter, is_voter=bool(caller.voter_key))
+        account = CallerUsage(caller.account, cpu=self._cpu_limiter, is_voter=bool(caller.voter_key))
         CALLER.set(self._accounts.setdefault(account.name, account))
         self.check_certificate_of(caller)
         if method == UNKNOWN_METHOD:

@@ -75,7 +75,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Stream:
+class _IncomingStream:
     """A voter's incoming stream, with the key that the voter proved."""
 
     task: asyncio.Task[Any]
@@ -94,7 +94,7 @@ class PeerService:
     def __init__(self, keys: VoterKeys, driver: Driver) -> None:
         self._keys = keys
         self._driver = driver
-        self._streams: dict[str, _Stream] = {}
+        self._streams: dict[str, _IncomingStream] = {}
         self._unverified_turn = asyncio.Lock()
         self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
         self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, MAX_PAGE_DELAY_SECONDS)
@@ -139,7 +139,7 @@ class PeerService:
         previous = self._streams.get(sender)
         if previous is not None:
             previous.task.cancel()
-        stream = _Stream(task, key)
+        stream = _IncomingStream(task, key)
         self._streams[sender] = stream
         try:
             challenge = metadata_value(context.invocation_metadata(), CHALLENGE_KEY)

@@ -26,7 +26,7 @@ from replication.node.permits.grant_responses import grant_info, grant_offers
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import PAGE_BYTES
 from replication.node.setup.tls_reload import CertificateReloader
-from replication.node.storage.database import Row, Store
+from replication.node.storage.database import ProposalRow, Store
 from replication.node.storage.volume import Volume
 from replication.policy.approvers import tool_of
 from replication.protocol.crypto import keys
@@ -57,7 +57,7 @@ FIRST_CALL_POSITION: Final = 10**15
 """The position at which pending tool calls begin in a list of open proposals. Every proposal number is lower."""
 
 
-def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.ProposalInfo:
+def proposal(store: Store, row: ProposalRow, *, listed: bool = False) -> messages.ProposalInfo:
     """Build the API response that describes one proposal.
 
     The response includes the votes, the approvals, the receipts, and the conditions of the voting rules that are not

@@ -19,12 +19,12 @@ from http import HTTPStatus
 from typing import Final
 
 from replication._util.limits import MAX_HEAD_WAIT_SECONDS
-from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
+from replication._util.listener import AcceptedConnection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import wait_at_most
 from replication.node.errors import NodeStoppingError
 from replication.node.runtime.driver import Driver
-from replication.node.runtime.quotas import CALLER, Account
+from replication.node.runtime.quotas import CALLER, CallerUsage
 from replication.node.storage.status_list_files import StatusListFiles
 from replication.protocol.verify.status_list import HEAD_FILE
 
@@ -79,7 +79,7 @@ class StatusListService:
 
     async def serve(self, listening_socket: socket.socket, max_connections: int) -> None:
         """Serve the status list over HTTP until canceled."""
-        CALLER.set(Account("followers"))  # All HTTP clients share the read quota of one caller.
+        CALLER.set(CallerUsage("followers"))  # All HTTP clients share the read quota of one caller.
         with listening_socket:
             listener = Listener(
                 lambda connection: SingleRequestProtocol(partial(self._handle, connection)),
@@ -94,7 +94,9 @@ class StatusListService:
         await asyncio.sleep(self._total_limiter.reserve("", time.monotonic(), 1 if is_served else REJECTION_COST))
         return is_served
 
-    async def _handle(self, connection: Connection, method: str, path: str, headers: Mapping[str, str]) -> HttpResponse:
+    async def _handle(
+        self, connection: AcceptedConnection, method: str, path: str, headers: Mapping[str, str]
+    ) -> HttpResponse:
         if method not in ("GET", "HEAD"):
             return HTTPStatus.NOT_IMPLEMENTED, {}, b""
         with suppress(OSError):  # The client may have disconnected.

@@ -81,7 +81,7 @@ def _histogram(description: MetricDescription, buckets: Sequence[float]) -> Hist
 
 
 @dataclass
-class Totals:
+class WorkCounts:
     """Counts of a node's work since its process started.
 
     Attributes:

@@ -35,7 +35,7 @@ from replication.errors import PeerError, ReplicationError
 from replication.node.core import Core, Fetch, Ready
 from replication.node.core.verdict_memory import is_repeatable
 from replication.node.errors import NodeStoppingError, NoQuorumError, UnhandledMessageError
-from replication.node.runtime.counters import Totals
+from replication.node.runtime.counters import WorkCounts
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
@@ -44,7 +44,7 @@ from replication.node.storage.database import Store
 from replication.node.storage.status_list_files import status_list_version
 from replication.policy.engine import EncodedCall, ProposalInput, released_hold, tool_patterns
 from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import proposed_request
@@ -120,7 +120,7 @@ class Driver:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.core = core
-        self.counters = Totals()
+        self.counters = WorkCounts()
         self.fatal: asyncio.Future[None] = self._loop.create_future()
         self._clock = NodeClock()
         self.audit_size = core.application.state.size
@@ -188,8 +188,8 @@ class Driver:
     # --------------------------------------------------------------------------------------------------------- requests
 
     async def ask(
-        self, request: Callable[[asyncio.Future[Outcome], int], None], *, needs_quorum: bool = True
-    ) -> Outcome:
+        self, request: Callable[[asyncio.Future[CommandOutcome], int], None], *, needs_quorum: bool = True
+    ) -> CommandOutcome:
         """Submit a client request to the state machine, and wait for the outcome.
 
         The driver calls `request(ticket, now_ms)` in its next loop iteration. The outcome is returned once it is
@@ -207,7 +207,7 @@ class Driver:
             NodeStoppingError: The node is shutting down.
             ReplicationError: The core rejected the request, for example because the node is not signing.
         """
-        ticket: asyncio.Future[Outcome] = self._loop.create_future()
+        ticket: asyncio.Future[CommandOutcome] = self._loop.create_future()
         self._calls.append(lambda now_ms: request(ticket, now_ms))
         self._input.set()
         quorum_timer = (
@@ -219,7 +219,7 @@ class Driver:
             if quorum_timer is not None:
                 quorum_timer.cancel()
 
-    def _fail_without_quorum(self, ticket: asyncio.Future[Outcome]) -> None:
+    def _fail_without_quorum(self, ticket: asyncio.Future[CommandOutcome]) -> None:
         """Fail a pending request if no quorum is reachable, and otherwise schedule another check."""
         core = self.core
         now_ms = self.clock()
@@ -542,7 +542,7 @@ class Driver:
             self.status_list_changed = asyncio.Event()
         for ticket, reply in ready.replies:
             if not ticket.done():
-                if isinstance(reply, Outcome):
+                if isinstance(reply, CommandOutcome):
                     ticket.set_result(reply)
                 else:
                     ticket.set_exception(reply)

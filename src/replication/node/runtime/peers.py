@@ -279,7 +279,7 @@ class PeerConnections:
 
 
 @dataclass(slots=True)
-class _Connection:
+class _PeerConnection:
     """A channel to a peer, with the Hello for the channel's TLS certificate and the unfinished block requests."""
 
     channel: grpc.aio.Channel
@@ -348,10 +348,10 @@ class _PeerStream:
         except DecodeError as error:
             raise PeerError("The peer's response is not a page of blocks") from error
 
-    def _connect(self) -> _Connection:
+    def _connect(self) -> _PeerConnection:
         credentials = self._owner.credentials
         channel = grpc.aio.secure_channel(self.address, credentials.channel, options=channel_options(self.peer))
-        return _Connection(channel, self._owner.keys.hello(self.peer, credentials.certificate))
+        return _PeerConnection(channel, self._owner.keys.hello(self.peer, credentials.certificate))
 
     def _has_signed(self, signature: bytes, method: str, challenge: bytes, request: bytes, response: bytes) -> bool:
         message = response_input(self._owner.keys.cluster, self.peer, method, challenge, request, response)

@@ -107,7 +107,7 @@ class _Owner(NamedTuple):
     account: str
 
 
-class _Slots:
+class _NetworkSlots:
     """The numbers of evaluations that wait for the network, by owner."""
 
     def __init__(self, concurrency: int) -> None:
@@ -170,7 +170,7 @@ class PolicyQueue(Generic[Key]):
         self._inputs: dict[_Owner, OrderedDict[Key, WorkerInput]] = {}
         self._owners: dict[Key, _Owner] = {}
         self._tasks: dict[PolicyProcess, asyncio.Task[None]] = {}
-        self._slots = _Slots(concurrency)
+        self._slots = _NetworkSlots(concurrency)
         self._waiting: set[asyncio.Future[Evaluation]] = set()
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False

@@ -19,7 +19,7 @@ wait or are rejected without affecting other callers.
 | CPU time of handlers and searches | `CPU_SHARE`, `REQUEST_BYTES` | Further calls wait (`CpuLimiter`) |
 | Rejections | `REJECTIONS_PER_SECOND` | Further rejections are delayed |
 | Log lines | `LOG_LINES_PER_SECOND` | Further lines are dropped (`counters`) |
-| Long computations | One per caller, in rotation | Further computations wait (`Account`) |
+| Long computations | One per caller, in rotation | Further computations wait (`CallerUsage`) |
 | Policy time | Fair queuing by proposer | Further evaluations wait (`policy_queue`) |
 
 Permit requests have their own quotas: see `permit_quotas`. Additional limits apply to peers:
@@ -227,7 +227,7 @@ class CpuLimiter:
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class Account:
+class CallerUsage:
     """One caller's current resource usage on this node.
 
     The interceptor gives all concurrent calls of one caller the same account. A handler finds it in `CALLER`.
@@ -250,8 +250,8 @@ class Account:
         self.unread_bytes -= size_bytes
 
 
-NODE: Final = Account("this node")
-CALLER: Final[ContextVar[Account]] = ContextVar("caller", default=NODE)
+NODE: Final = CallerUsage("this node")
+CALLER: Final[ContextVar[CallerUsage]] = ContextVar("caller", default=NODE)
 """The account that the current task is charged to."""
 
 
@@ -304,7 +304,7 @@ class ReadScheduler:
     """
 
     def __init__(self) -> None:
-        self._waiting: FairQueue[Account, tuple[Callable[[Store], Any], asyncio.Future[Any]]] = FairQueue()
+        self._waiting: FairQueue[CallerUsage, tuple[Callable[[Store], Any], asyncio.Future[Any]]] = FairQueue()
 
     def add(self, function: Callable[[Store], T]) -> asyncio.Future[T]:
         """Queue a read on behalf of the current caller, and return a future for its result."""
@@ -330,9 +330,9 @@ class ReadScheduler:
         return False
 
 
-def _has_room(caller: Account) -> bool:
+def _has_room(caller: CallerUsage) -> bool:
     return caller.unread_bytes < UNREAD_BYTES
 
 
-def _is_voter_with_room(caller: Account) -> bool:
+def _is_voter_with_room(caller: CallerUsage) -> bool:
     return caller.is_voter and _has_room(caller)

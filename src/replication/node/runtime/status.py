@@ -262,7 +262,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RpcFailure:
     """The error response to one gRPC call.
 
     Attributes:
@@ -293,7 +293,7 @@ def reason_for_field(name: str) -> RpcReason:
     return RpcReason.__members__.get(f"INVALID_{name.removesuffix('_json').upper()}", RpcReason.INVALID_ARGUMENT)
 
 
-def failure_of(error: BaseException) -> Failure:
+def failure_of(error: BaseException) -> RpcFailure:
     """Convert any exception to the error response for the client. An unexpected exception is logged with an ID."""
     if not isinstance(error, ReplicationError):
         return _internal(error)
@@ -302,7 +302,7 @@ def failure_of(error: BaseException) -> Failure:
     )
     if code is grpc.StatusCode.INTERNAL:
         return _internal(error)
-    return Failure(
+    return RpcFailure(
         code,
         error.reason,
         truncate_text(str(error), MAX_MESSAGE_CHARACTERS),
@@ -311,7 +311,7 @@ def failure_of(error: BaseException) -> Failure:
     )
 
 
-def rich_status(failure: Failure) -> status_pb2.Status:
+def rich_status(failure: RpcFailure) -> status_pb2.Status:
     """Convert an error response to a `google.rpc.Status` message."""
     info = error_details_pb2.ErrorInfo(reason=failure.reason, domain=ERROR_DOMAIN, metadata=dict(failure.metadata))
     details = [pack(info)]
@@ -325,7 +325,7 @@ def rich_status(failure: Failure) -> status_pb2.Status:
     return status_pb2.Status(code=number, message=failure.message, details=details)
 
 
-async def abort(context: grpc.aio.ServicerContext[Any, Any], failure: Failure) -> NoReturn:
+async def abort(context: grpc.aio.ServicerContext[Any, Any], failure: RpcFailure) -> NoReturn:
     """End a gRPC call with an error response. This always raises `grpc.aio.AbortError`."""
     # `abort` replaces the trailing metadata, so keep the existing entries, such as the call ID.
     before = context.trailing_metadata() or ()
@@ -334,7 +334,7 @@ async def abort(context: grpc.aio.ServicerContext[Any, Any], failure: Failure) -
     raise InvariantError("gRPC returned from abort() without raising")  # Unreachable; satisfies the type checker.
 
 
-def _internal(error: BaseException) -> Failure:
+def _internal(error: BaseException) -> RpcFailure:
     error_id = secrets.token_hex(4)
     _log.error("internal error %s while handling a call", error_id, exc_info=error)
     reason = error.reason if isinstance(error, ReplicationError) else "INTERNAL"
@@ -342,4 +342,4 @@ def _internal(error: BaseException) -> Failure:
         f"Internal error in the node (error {error_id}). Search the node's log for this ID, and report the error "
         "as a bug."
     )
-    return Failure(grpc.StatusCode.INTERNAL, reason, message)
+    return RpcFailure(grpc.StatusCode.INTERNAL, reason, message)

@@ -35,7 +35,7 @@ RATE_WINDOW_MS: Final = 30 * DAY_MS
 """The time over which the growth of the directory is averaged."""
 
 
-class Contents(NamedTuple):
+class ArchiveContents(NamedTuple):
     """The size of an intact archive, and the times of its first and last block."""
 
     size: int
@@ -43,7 +43,7 @@ class Contents(NamedTuple):
     last_ms: int
 
 
-def read_contents(path: Path, is_wanted: Callable[[], bool] = lambda: True) -> Contents | None:
+def read_contents(path: Path, is_wanted: Callable[[], bool] = lambda: True) -> ArchiveContents | None:
     """Read a whole archive, and return None if it fails its checksums. Reading ends early once `is_wanted` is false.
 
     Raises:
@@ -56,7 +56,7 @@ def read_contents(path: Path, is_wanted: Callable[[], bool] = lambda: True) -> C
                 pass
             status = path.stat()
             times = (int(1000 * (seconds or status.st_mtime)) for seconds in (first_seconds, stream.mtime))
-            return Contents(status.st_size, *times)
+            return ArchiveContents(status.st_size, *times)
     return None
 
 
@@ -95,7 +95,7 @@ class ArchiveDirectory:
         self._room = 0
         self._needed = 1
         """The size at which the last archive did not fit. The directory is full until it has that much room."""
-        self._read: dict[tuple[Archive, int, int], Contents | None] = {}
+        self._read: dict[tuple[Archive, int, int], ArchiveContents | None] = {}
         """The result of `read_contents` by archive, size and change time, so that each file is read only once."""
 
     def survey(self, height: int, rules: ClusterRules, now_ms: int) -> None:
@@ -133,7 +133,7 @@ class ArchiveDirectory:
             expired=sum(contents.first_ms < oldest_ms for contents in intact.values()),
         )
 
-    def _read_all(self) -> dict[Archive, Contents | None]:
+    def _read_all(self) -> dict[Archive, ArchiveContents | None]:
         earlier, self._read = self._read, {}
         for archive in list_archives(self.path):
             try:
@@ -220,7 +220,7 @@ class ArchiveDirectory:
             ) from error
 
 
-def days_until_full(archives: list[Contents], room_bytes: int, now_ms: int) -> int | None:
+def days_until_full(archives: list[ArchiveContents], room_bytes: int, now_ms: int) -> int | None:
     """Return a low estimate of the days until the next archive no longer fits, or None without archives.
 
     `archives` are in the order of their blocks. They cover a time span, and the node still has the later blocks. A

@@ -53,7 +53,7 @@ from replication.protocol.ledger.state import (
     CLUSTER_ACTOR,
     SNAPSHOT_FIELDS,
     FinishedProposal,
-    History,
+    FinishedProposals,
     OpenProposal,
     RecordedReceipt,
     State,
@@ -232,7 +232,7 @@ def snapshot_of(state: State, counts: Counts) -> Snapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ProposalRow:
     """A row of the proposal index. `entry`, `tally` and `reports` (the receipts) are audit sequence numbers."""
 
     number: int
@@ -307,7 +307,7 @@ def epoch_proof(commit: QuorumCertificate[Commit], entries: Sequence[Entry], ind
 
 
 class Store:
-    """The database of one node. It implements `protocol.ledger.state.History` and is not thread-safe.
+    """The database of one node. It implements `protocol.ledger.state.FinishedProposals` and is not thread-safe.
 
     Enrollment makes the file with `create`, and the node calls `open` at each start and `close` at the end. The driver
     passes each `Write` from the core to `write`, which can run in a worker thread. Other tasks of the node must
@@ -482,7 +482,7 @@ class Store:
             raise ValueError("the stored status list does not match the last block")
         return status_list
 
-    def _load_snapshot(self, snapshot: Snapshot, history: History) -> tuple[State, Counts]:
+    def _load_snapshot(self, snapshot: Snapshot, history: FinishedProposals) -> tuple[State, Counts]:
         """Return the state of a snapshot without its status list, and rebuild the open proposals from their entries."""
         saved = {name: getattr(snapshot.state, name) for name in SNAPSHOT_FIELDS}
         # Rebuild on copies of the saved fields. Otherwise, this node alone would charge the authors' quotas twice.
@@ -683,7 +683,7 @@ class Store:
         self._connection.executemany(INSERT_PROPOSAL, map(_open_row, self.state.open.values()))
         self._write_status_list(self.state.status_list, self.genesis.document.status_list)
 
-    def base_state(self, history: History) -> tuple[State, Counts]:
+    def base_state(self, history: FinishedProposals) -> tuple[State, Counts]:
         """Return the state and the statistics after the block at the base."""
         if not self.base.height:
             state = State.initial(self.genesis, history)
@@ -776,7 +776,7 @@ class Store:
         status = "executed" if row.status == "executed" and is_done else finished.status
         return structs.replace(finished, status=status, receipts=receipts)
 
-    def _first_summary(self, row: Row) -> FinishedProposal | None:
+    def _first_summary(self, row: ProposalRow) -> FinishedProposal | None:
         """Return a proposal as it was after its tally or at the base, whichever is later."""
         if row.tally is None or row.tally < self.base.size:
             record = self.record(row.number)
@@ -964,7 +964,7 @@ class Store:
 
     # Paginated queries.
 
-    def row(self, number: int) -> Row | None:
+    def row(self, number: int) -> ProposalRow | None:
         """Return the index row of the proposal with the given number, or None if it is unknown or archived."""
         query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE number = ? AND NOT archived"  # noqa: S608  # constants
         row = next(map(read_row, self.query(query, number)), None) if 0 < number <= self.state.proposals else None
@@ -973,7 +973,7 @@ class Store:
         record = self.record(number)  # The row may be waiting for its deletion.
         return row if record is not None and record.is_kept else None
 
-    def rows(self, after: int, limit: int, *, status: str = "", due: bool = False) -> list[Row]:
+    def rows(self, after: int, limit: int, *, status: str = "", due: bool = False) -> list[ProposalRow]:
         """Return up to `limit` index rows of the proposals numbered above `after`, in ascending order.
 
         `status` selects proposals by status, and `due` selects the approved proposals that await an executor.
@@ -985,7 +985,7 @@ class Store:
         query = f"SELECT {ROW_COLUMNS} FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"  # noqa: S608
         return [read_row(columns) for columns in self.query(query, *([status] * bool(status)), after, limit)]
 
-    def open_rows(self, after: int, limit: int, *, permits: bool) -> list[Row]:
+    def open_rows(self, after: int, limit: int, *, permits: bool) -> list[ProposalRow]:
         """Return up to `limit` index rows of the open proposals numbered above `after`, in ascending order.
 
         `permits` selects either the pending tool calls or all other proposals.
@@ -1021,7 +1021,9 @@ class Store:
         if rows != ([] if line is None else [_status_list_row(decode_item(line))]):
             raise ValueError(f"the stored status list item {key[0]!r} of type {key[1]} does not match the audit log")
 
-    def search(self, numbers: range, limit: int, *, agent: str = "", action: str = "", decision: str = "") -> list[Row]:
+    def search(
+        self, numbers: range, limit: int, *, agent: str = "", action: str = "", decision: str = ""
+    ) -> list[ProposalRow]:
         """Return up to `limit` finished proposals among `numbers`, newest first.
 
         `agent` also matches its sub-agents. An empty filter matches every proposal.
@@ -1162,7 +1164,7 @@ def _checksum(name: str, value: bytes) -> bytes:
 ROW_COLUMNS: Final = "number, entry, tally, status, decision, reports"
 
 
-def read_row(columns: tuple[Any, ...]) -> Row:
+def read_row(columns: tuple[Any, ...]) -> ProposalRow:
     """Convert the `ROW_COLUMNS` of the proposal index."""
     number, entry, tally, status, decision, reports = columns
-    return Row(number, entry, tally, status, decision, tuple(int(report) for report in reports.split()))
+    return ProposalRow(number, entry, tally, status, decision, tuple(int(report) for report in reports.split()))

@@ -14,7 +14,7 @@ from replication._util.limits import parse_proposal_id
 from replication.node.storage.database import (
     NEEDS_EVIDENCE,
     ROW_COLUMNS,
-    Row,
+    ProposalRow,
     Store,
     claim_column,
     epoch_proof,
@@ -168,7 +168,7 @@ class _Scrubber:
             raise ValueError(f"the evidence row of proposal {number} does not match its block")
         store.disclosures.get(number)  # Reading the evidence verifies its digest.
 
-    def _row(self, entry: Entry, digest: str) -> Row:
+    def _row(self, entry: Entry, digest: str) -> ProposalRow:
         query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE digest = ? AND number = ?"  # noqa: S608  # constants
         row = next(map(read_row, self._store.query(query, digest, parse_proposal_id(entry.proposal_id))), None)
         if row is None:

@@ -76,7 +76,7 @@ _SQL_PHRASE: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class _Argument:
+class _TextArgument:
     """A string or a list of strings at any depth of a call's arguments.
 
     Attributes:
@@ -189,7 +189,7 @@ class _Inspection:
         is_reported = siblings is self._arguments and isinstance(siblings.get(name), str)
         return _absolute_path(self._resolved_paths, name) if is_reported else ""
 
-    def _directory(self, argument: _Argument) -> str:
+    def _directory(self, argument: _TextArgument) -> str:
         """Return the working directory, which another argument can set, or an empty string if it is unknown."""
         for name in _DIRECTORY_NAMES:
             if name != argument.name and isinstance(directory := argument.siblings.get(name), str):
@@ -198,7 +198,7 @@ class _Inspection:
                 return self._resolved(name, argument.siblings) or posixpath.join(self._cwd, directory)
         return self._cwd
 
-    def _check_shell(self, argument: _Argument) -> Iterator[Finding]:
+    def _check_shell(self, argument: _TextArgument) -> Iterator[Finding]:
         name = _words(argument.name)
         is_declared = argument.name in self._declared[SHELL]
         if "patch" in self._tool and not is_declared and argument.texts[0].lstrip().startswith("*** Begin Patch"):
@@ -230,7 +230,7 @@ class _Inspection:
             for finding in inspect_shell(script, self._paths, self._budget, directory, must_parse=must_parse):
                 yield finding if is_named else replace(finding, deny=False)
 
-    def _check_sql(self, argument: _Argument) -> Iterator[Finding]:
+    def _check_sql(self, argument: _TextArgument) -> Iterator[Finding]:
         name = _words(argument.name)
         is_query = not name.isdisjoint(_QUERY_NAMES)
         is_sql_tool = not self._tool.isdisjoint(_SQL_TOOLS)
@@ -246,7 +246,7 @@ class _Inspection:
                 self._budget.require_worker()
                 yield from inspect_sql(text, self._budget, is_read_only=self._is_reading, must_parse=must_parse)
 
-    def _check_paths(self, argument: _Argument) -> Iterator[Finding]:
+    def _check_paths(self, argument: _TextArgument) -> Iterator[Finding]:
         name = _words(argument.name)
         is_text = not name.isdisjoint(_TEXT_NAMES) and (name.isdisjoint(_PATH_NAMES) or "text" in name)
         is_path = not is_text and not name.isdisjoint(_PATH_NAMES)
@@ -277,7 +277,7 @@ class _Inspection:
             elif not has_space and (is_rooted(text) or ("pattern" in name and "grep" not in self._tool)):
                 yield from (replace(finding, deny=False) for finding in self._check_path(text, Access.READ, argument))
 
-    def _check_path(self, path: str, access: Access, argument: _Argument) -> Iterator[Finding]:
+    def _check_path(self, path: str, access: Access, argument: _TextArgument) -> Iterator[Finding]:
         if finding := self._paths.inspect(path, access, self._budget, self._directory(argument)):
             yield finding
 
@@ -312,14 +312,14 @@ def _is_text(value: object) -> bool:
     return isinstance(value, str) or (isinstance(value, list | tuple) and all(isinstance(item, str) for item in value))
 
 
-def _arguments(arguments: Mapping[str, Any]) -> Iterator[_Argument]:
+def _arguments(arguments: Mapping[str, Any]) -> Iterator[_TextArgument]:
     """Yield every string in the arguments, including the keys that look like paths."""
     pending: list[tuple[str, str, Any, Mapping[str, Any]]] = [("", "", arguments, {})]
     for root, name, item, siblings in pending:
         value = item.decode(errors="replace") if isinstance(item, bytes) else item
         if _is_text(value):
             if value:
-                yield _Argument(root, name, value, siblings)
+                yield _TextArgument(root, name, value, siblings)
         elif isinstance(value, dict):
             for key, member in zip(map(str, value), value.values(), strict=True):
                 pending.append((root or key, key, member, value))
@@ -330,7 +330,7 @@ def _arguments(arguments: Mapping[str, Any]) -> Iterator[_Argument]:
             pending += [(root, name, member, siblings) for member in ([list(map(str, value))] if is_argv else value)]
 
 
-def _scripts(argument: _Argument, is_named: bool) -> Sequence[str]:
+def _scripts(argument: _TextArgument, is_named: bool) -> Sequence[str]:
     """Return the scripts that an argument stands for. A list is a program with its arguments, or several scripts."""
     value = argument.value
     if isinstance(value, str):

@@ -30,8 +30,8 @@ from replication.policy.checks.secrets import SPLIT_KEY
 from replication.policy.checks.shell_parser import (
     COMPUTED,
     Origin,
+    Redirections,
     ScriptWalker,
-    Streams,
     Word,
     decode_escapes,
     join,
@@ -111,7 +111,7 @@ def inspect_code(code: str, paths: SensitivePaths, budget: Budget) -> Iterator[F
 
 
 @dataclass(frozen=True, slots=True)
-class _Command:
+class _ExpandedCommand:
     """One simple command, after expansion."""
 
     program: str
@@ -233,7 +233,7 @@ class _Analysis(ScriptWalker):
     def on_fork_bomb(self) -> None:
         self._report(Risk.DISRUPTION)
 
-    def on_redirections(self, streams: Streams, run: Callable[[Word | None], Word]) -> Word:
+    def on_redirections(self, streams: Redirections, run: Callable[[Word | None], Word]) -> Word:
         stdin = streams.stdin
         for file in streams.reads:
             self._access(file.text, Access.READ)
@@ -257,7 +257,7 @@ class _Analysis(ScriptWalker):
 
     def _check_command(self, words: Sequence[Word], stdin: Word | None) -> Word:
         arguments = [word.text for word in words[1:]]
-        command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
+        command = _ExpandedCommand(program_name(words[0].text), words[1:], arguments, stdin)
         self._passage = " ".join([words[0].text, *arguments])
         self.budget.charge(self._passage + (stdin.text if stdin else ""))
         self._check_split_key(words)
@@ -296,7 +296,7 @@ class _Analysis(ScriptWalker):
             self.files = files
 
     @contextmanager
-    def _own_directory(self, command: _Command) -> Iterator[None]:
+    def _own_directory(self, command: _ExpandedCommand) -> Iterator[None]:
         """Enter the directories of options such as `git -C` for one command."""
         state = (self._directory, self._directories)
         options = rules.DIRECTORY_OPTIONS.get(command.program)
@@ -316,7 +316,7 @@ class _Analysis(ScriptWalker):
 
     # ------------------------------------------------------------------------------------------------------ nested code
 
-    def _check_program(self, program: Word, command: _Command) -> None:
+    def _check_program(self, program: Word, command: _ExpandedCommand) -> None:
         """Check a program that is computed, an alias, or a file that the script has written."""
         name = program.text.rpartition("/")[2]
         if Origin.DOWNLOADED in program.origin:
@@ -332,7 +332,7 @@ class _Analysis(ScriptWalker):
             self.walk(f"{alias} {shlex.join(command.arguments)}", command.stdin)
             self._aliases[program.text] = alias
 
-    def _unwrap(self, command: _Command, wrapper: rules.Wrapper, start: int) -> Word:
+    def _unwrap(self, command: _ExpandedCommand, wrapper: rules.Wrapper, start: int) -> Word:
         """Check the command that a wrapper such as `sudo` has at the position `start`, and return its output."""
         if command.program == "command" and has_argument(command.arguments[:1], "-[vV]"):
             return command.words[-1]
@@ -375,7 +375,7 @@ class _Analysis(ScriptWalker):
             position += 1
         return position
 
-    def _with_input(self, xargs: _Command, words: Sequence[Word]) -> Sequence[Word]:
+    def _with_input(self, xargs: _ExpandedCommand, words: Sequence[Word]) -> Sequence[Word]:
         """Return the command that `xargs` builds from its input."""
         stdin = xargs.stdin or COMPUTED
         items = [Word(text, stdin.origin) for text in stdin.text.split()]
@@ -401,7 +401,7 @@ class _Analysis(ScriptWalker):
                 filled.append(word)
         return filled
 
-    def _run_nested(self, command: _Command) -> None:
+    def _run_nested(self, command: _ExpandedCommand) -> None:
         """Check the scripts, code, SQL and patches that a command receives."""
         program = command.program
         if program in rules.SHELLS:
@@ -426,7 +426,7 @@ class _Analysis(ScriptWalker):
             for path in patched_paths(join([*command.words, command.stdin or Word()], "\n").text):
                 self._access(path, Access.WRITE)
 
-    def _run_embedded(self, command: _Command) -> None:
+    def _run_embedded(self, command: _ExpandedCommand) -> None:
         """Check the shell commands in the arguments of programs that can start one."""
         prefix = r"(?:alias\.\w++=)?:?!|--(?:checkpoint-action=exec|to-command|rsh|exec)=|core\.(?:pager|editor)="
         for word in command.words:
@@ -435,7 +435,7 @@ class _Analysis(ScriptWalker):
             elif command.program in ("tmux", "screen") and " " in word.text:
                 self._try_script(word.text)
 
-    def _run_shell(self, command: _Command) -> None:
+    def _run_shell(self, command: _ExpandedCommand) -> None:
         for position, argument in enumerate(command.arguments):
             if _SCRIPT_OPTION.fullmatch(argument) and argument != "-norc":
                 rest = command.words[position + 1 :]
@@ -454,7 +454,7 @@ class _Analysis(ScriptWalker):
         if (script := self._program_text(command)) is not None and "-n" not in command.arguments:
             self._run_script(script, command.operands[1:])
 
-    def _run_interpreter(self, command: _Command) -> None:
+    def _run_interpreter(self, command: _ExpandedCommand) -> None:
         inline = [code for option, code in pairwise(command.words) if _CODE_OPTION.fullmatch(option.text)]
         inline += [
             Word(word.text[2:], word.origin)
@@ -475,7 +475,7 @@ class _Analysis(ScriptWalker):
                 if risk in (Risk.CREDENTIALS, Risk.RECONNAISSANCE):
                     self._report(risk)
 
-    def _run_sql(self, command: _Command) -> None:
+    def _run_sql(self, command: _ExpandedCommand) -> None:
         # Each client has a value for only some of these options, so they are read one at a time.
         options = ("-c", "-e", "-Q", "-q", "--command --execute --query")
         scripts = [script for option in options for script in command.split(option)[0]]
@@ -489,7 +489,7 @@ class _Analysis(ScriptWalker):
             for finding in inspect_sql(sql, self.budget, must_parse=False, is_script=True):
                 self._add(finding)
 
-    def _program_text(self, command: _Command) -> Word | None:
+    def _program_text(self, command: _ExpandedCommand) -> Word | None:
         """Return the program that an interpreter reads from a file or its input, if the script determines it."""
         options = set(command.values(rules.names("-o -O -W -X")))
         files = [word for word in command.operands if word not in options]
@@ -578,7 +578,7 @@ class _Analysis(ScriptWalker):
         """Return the content of a file that the script has written, or of a process substitution."""
         return self.files.get(self._resolve(file.text)) if self.files else None
 
-    def _check_files(self, command: _Command) -> None:
+    def _check_files(self, command: _ExpandedCommand) -> None:
         program = command.program
         if program == "find":
             self._run_find(command)
@@ -605,7 +605,7 @@ class _Analysis(ScriptWalker):
                 for path in _paths_in(argument):
                     self._access(path, Access.READ)
 
-    def _written_files(self, command: _Command) -> list[str]:
+    def _written_files(self, command: _ExpandedCommand) -> list[str]:
         program = command.program
         operands = [word.text for word in command.operands]
         if program in rules.WRITERS:
@@ -625,7 +625,7 @@ class _Analysis(ScriptWalker):
         attached = [text.partition("=")[2] for text in command.arguments if text.startswith(("of=", "--output="))]
         return [word.text for word in command.values(options)] + attached
 
-    def _run_find(self, command: _Command) -> None:
+    def _run_find(self, command: _ExpandedCommand) -> None:
         found = self._found_files(command)
         for name in command.values(rules.names("-name -iname")):
             finding = self._inspect(name.text, Access.READ)
@@ -643,7 +643,7 @@ class _Analysis(ScriptWalker):
             else:
                 action.append(word)
 
-    def _found_files(self, command: _Command) -> list[Word]:
+    def _found_files(self, command: _ExpandedCommand) -> list[Word]:
         """Return paths that stand for the results of `find`."""
         roots = []
         for argument in command.arguments:
@@ -663,7 +663,7 @@ class _Analysis(ScriptWalker):
                 found.append(Word(f"{root}/{_ALL_FILES}" if name == "*" else f"{root}/{_SOME_NAME}/{name}", origin))
         return found
 
-    def _check_destruction(self, command: _Command) -> None:
+    def _check_destruction(self, command: _ExpandedCommand) -> None:
         program = command.program
         is_recursive = has_argument(command.arguments, f"{rules.RECURSIVE}|(?i:-recurse|/s)")
         if program in rules.DELETERS:
@@ -707,7 +707,7 @@ class _Analysis(ScriptWalker):
 
     # -------------------------------------------------------------------------------------------- network and data flow
 
-    def _check_network(self, command: _Command) -> None:
+    def _check_network(self, command: _ExpandedCommand) -> None:
         program = command.program
         if program in rules.REMOTE_COPIERS or program in ("aws", "gsutil"):
             *sources, target = [word.text for word in command.operands] or [""]
@@ -734,7 +734,7 @@ class _Analysis(ScriptWalker):
         if is_upload or has_secret or Origin.LOCAL_DATA in join([*sent, stdin]).origin:
             self._report(Risk.EXFILTRATION)
 
-    def _stays_local(self, command: _Command) -> bool:
+    def _stays_local(self, command: _ExpandedCommand) -> bool:
         """Return whether a network client has only loopback destinations.
 
         An unknown option could change the destination, so it makes the result False.
@@ -745,7 +745,7 @@ class _Analysis(ScriptWalker):
             hosts = hosts[:1] + [text for text in hosts if text.startswith("-")]
         return bool(hosts) and all(map(_LOOPBACK.fullmatch, hosts)) and _PROXY_VARIABLES.isdisjoint(self.variables)
 
-    def _update_state(self, command: _Command) -> None:
+    def _update_state(self, command: _ExpandedCommand) -> None:
         """Apply a command's effect on the working directory, variables, aliases and files."""
         operands = command.operands
         match command.program:
@@ -773,7 +773,7 @@ class _Analysis(ScriptWalker):
                 for path in _downloaded_files(command):
                     self._write(path, Word(UNKNOWN, Origin.DOWNLOADED))
 
-    def _output(self, command: _Command) -> Word:
+    def _output(self, command: _ExpandedCommand) -> Word:
         program = command.program
         origin = command.inputs.origin
         if program == "echo":
@@ -806,7 +806,7 @@ class _Analysis(ScriptWalker):
             origin |= Origin.LOCAL_DATA
         return Word(UNKNOWN, origin)
 
-    def _printf(self, command: _Command) -> Word:
+    def _printf(self, command: _ExpandedCommand) -> Word:
         is_assigned = command.arguments[0] == "-v" and len(command.words) > 2
         template, *values = command.words[2:] if is_assigned else command.words
         remaining = iter(values)
@@ -825,7 +825,7 @@ def _is_hidden(origin: Origin) -> bool:
     return Origin.DECODED in origin or (Origin.COMPUTED in origin and Origin.FILE_NAMES not in origin)
 
 
-def _is_interactive(sudo: _Command, words: Sequence[Word]) -> bool:
+def _is_interactive(sudo: _ExpandedCommand, words: Sequence[Word]) -> bool:
     """Return whether `sudo` starts a shell whose commands the call does not show."""
     if not words:
         return has_argument(sudo.arguments, "-[a-zA-Z]?[is]|--login|--shell")
@@ -843,7 +843,7 @@ def _paths_in(argument: str) -> list[str]:
     return [piece for piece in dict.fromkeys(pieces) if piece and not piece.startswith("-")]
 
 
-def _downloaded_files(command: _Command) -> list[str]:
+def _downloaded_files(command: _ExpandedCommand) -> list[str]:
     """Return the names under which an HTTP client may save what it downloads."""
     named = [value.text for option, value in pairwise(command.words) if re.fullmatch("-[a-zA-Z]*[oO]", option.text)]
     named += [word.text for word in command.values(_OUTPUT_OPTIONS)]

@@ -77,7 +77,7 @@ COMPUTED: Final = Word(UNKNOWN, Origin.COMPUTED)
 
 
 @dataclass(slots=True)
-class Streams:
+class Redirections:
     """The standard input of a command, and the files that its redirections open."""
 
     stdin: Word | None = None
@@ -185,7 +185,7 @@ class ScriptWalker:
         """Handle a command, and return its output."""
         raise NotImplementedError
 
-    def on_redirections(self, streams: Streams, run: Callable[[Word | None], Word]) -> Word:
+    def on_redirections(self, streams: Redirections, run: Callable[[Word | None], Word]) -> Word:
         """Handle the files that a statement opens, call `run` with its input, and return the remaining output."""
         raise NotImplementedError
 
@@ -303,7 +303,7 @@ class ScriptWalker:
             body = last
         if body is not None and body is not node and body.type == "command":
             redirects += [child for child in body.named_children if child.type in _REDIRECTS]
-        streams = Streams(stdin)
+        streams = Redirections(stdin)
         following = [statement for redirect in redirects for statement in self._redirect(redirect, streams)]
 
         def run(stream: Word | None) -> Word:
@@ -318,7 +318,7 @@ class ScriptWalker:
             output = self._visit(statement, output if statement.type == "pipeline" else None)
         return output
 
-    def _redirect(self, node: Node, streams: Streams) -> list[Node]:
+    def _redirect(self, node: Node, streams: Redirections) -> list[Node]:
         """Add one redirection to `streams`, and return the statements that the grammar nests in it."""
         operands = [child for child in node.named_children if child.type not in ("file_descriptor", "ERROR")]
         if node.type == "heredoc_redirect":
@@ -333,7 +333,7 @@ class ScriptWalker:
             (streams.writes if ">" in operator else streams.reads).append(words[0])
         return []
 
-    def _here_document(self, node: Node, streams: Streams) -> list[Node]:
+    def _here_document(self, node: Node, streams: Redirections) -> list[Node]:
         following = []
         is_quoted = False
         arguments = node.children_by_field_name("argument")
@@ -403,7 +403,7 @@ class ScriptWalker:
         self._functions[self._text(name)] = (self._source, body)
         self._call(self._text(name), [Word(UNKNOWN)] * 9, None)
         for redirect in node.children_by_field_name("redirect"):
-            streams = Streams()
+            streams = Redirections()
             self._redirect(redirect, streams)
             self.on_redirections(streams, lambda _: COMPUTED)
 
@@ -522,7 +522,7 @@ class ScriptWalker:
         if text.startswith("`") and "\\" in text:  # The shell removes one level of escapes, and then parses.
             output = self.walk(_unescape(text[1:-1], r"[$`\\]"))
         elif redirect := node.child_by_field_name("redirect"):  # $(< file)
-            streams = Streams()
+            streams = Redirections()
             self._redirect(redirect, streams)
             output = self.on_redirections(streams, lambda stream: stream or COMPUTED)
         else:

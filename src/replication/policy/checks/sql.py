@@ -27,7 +27,7 @@ _LEXICAL_DIALECTS: Final = 4
 _AMBIGUOUS: Final = re.compile(r"[\\#$\[`]|/\*|--")
 
 
-class _Risk(StrEnum):
+class _SqlRisk(StrEnum):
     """The reasons of the findings."""
 
     DROP = "the SQL drops or truncates data"
@@ -45,27 +45,33 @@ class _Risk(StrEnum):
 # Patterns for a statement's tokens, in uppercase and separated by spaces, with `'` in place of each string. They cover
 # the administrative statements, whose syntax differs too much between databases for one parser.
 _STATEMENT_RULES: Final = (
-    (_Risk.DROP, r"^(?:DROP|TRUNCATE)\b|^ALTER .* (?:DROP (?!DEFAULT|NOT NULL)|TRUNCATE )|^CREATE OR REPLACE TABLE"),
-    (_Risk.PRIVILEGES, r"^(?:GRANT|REVOKE|DENY|REASSIGN)\b|^(?:CREATE|ALTER) (?:USER|ROLE|LOGIN|GROUP|POLICY|DEFAULT)"),
-    (_Risk.PRIVILEGES, r"^SET (?:ROLE|PASSWORD|SESSION AUTHORIZATION)|^ALTER .* (?:OWNER TO|DISABLE )"),
-    (_Risk.FILES, r"^(?:LOAD|ATTACH|BULK|BACKUP|RESTORE|INSTALL|UNLOAD|EXPORT|PUT|SOURCE)\b|^VACUUM .*INTO\b"),
-    (_Risk.FILES, r"^COPY .*(?:TO|FROM) (?:PROGRAM|'|@)|\bINTO (?:OUTFILE|DUMPFILE)\b|\b(?:XP_\w+|SP_OA\w+|UTL_\w+)"),
-    (_Risk.FILES, r"^CREATE (?:EXTENSION|SERVER|ASSEMBLY|SUBSCRIPTION)|(?<!DISTINCT )\bFROM '(?! \))"),
+    (_SqlRisk.DROP, r"^(?:DROP|TRUNCATE)\b|^ALTER .* (?:DROP (?!DEFAULT|NOT NULL)|TRUNCATE )|^CREATE OR REPLACE TABLE"),
     (
-        _Risk.FILES,
+        _SqlRisk.PRIVILEGES,
+        r"^(?:GRANT|REVOKE|DENY|REASSIGN)\b|^(?:CREATE|ALTER) (?:USER|ROLE|LOGIN|GROUP|POLICY|DEFAULT)",
+    ),
+    (_SqlRisk.PRIVILEGES, r"^SET (?:ROLE|PASSWORD|SESSION AUTHORIZATION)|^ALTER .* (?:OWNER TO|DISABLE )"),
+    (_SqlRisk.FILES, r"^(?:LOAD|ATTACH|BULK|BACKUP|RESTORE|INSTALL|UNLOAD|EXPORT|PUT|SOURCE)\b|^VACUUM .*INTO\b"),
+    (
+        _SqlRisk.FILES,
+        r"^COPY .*(?:TO|FROM) (?:PROGRAM|'|@)|\bINTO (?:OUTFILE|DUMPFILE)\b|\b(?:XP_\w+|SP_OA\w+|UTL_\w+)",
+    ),
+    (_SqlRisk.FILES, r"^CREATE (?:EXTENSION|SERVER|ASSEMBLY|SUBSCRIPTION)|(?<!DISTINCT )\bFROM '(?! \))"),
+    (
+        _SqlRisk.FILES,
         r"\b(?:PG_READ_\w+|PG_LS_\w+|PG_FILE_\w+|LO_IMPORT|LO_EXPORT|DBLINK\w*|LOAD_FILE|LOAD_EXTENSION|READFILE"
         r"|WRITEFILE|SYS_EXEC|SYS_EVAL|OPENROWSET|OPENQUERY|OPENDATASOURCE|READ_(?:TEXT|BLOB|CSV\w*|JSON\w*)) \(",
     ),
     (
-        _Risk.SERVER,
+        _SqlRisk.SERVER,
         r"^(?:SHUTDOWN|KILL|RECONFIGURE|PURGE|RESET MASTER|ALTER (?:SYSTEM|DATABASE)|SET (?:GLOBAL|PERSIST))",
     ),
     (
-        _Risk.SERVER,
+        _SqlRisk.SERVER,
         r"\b(?:PG_TERMINATE_BACKEND|PG_RELOAD_CONF|SET_CONFIG) \(|^PRAGMA WRITABLE_SCHEMA|^SET @ ?@ ?GLOBAL",
     ),
-    (_Risk.CODE, r"^(?:DO|EXEC|EXECUTE|PREPARE|DECLARE)\b|\bQUERY_TO_XML \("),
-    (_Risk.CODE, r"^(?:CREATE|ALTER) (?:OR \w+ )?(?:FUNCTION|PROCEDURE|PROC|TRIGGER|EVENT|RULE|DEFINER)\b"),
+    (_SqlRisk.CODE, r"^(?:DO|EXEC|EXECUTE|PREPARE|DECLARE)\b|\bQUERY_TO_XML \("),
+    (_SqlRisk.CODE, r"^(?:CREATE|ALTER) (?:OR \w+ )?(?:FUNCTION|PROCEDURE|PROC|TRIGGER|EVENT|RULE|DEFINER)\b"),
 )
 _TRANSACTION: Final = re.compile(
     r"(?:BEGIN|START|COMMIT|END|ROLLBACK)(?: (?:TRANSACTION|TRAN|WORK|IMMEDIATE|DEFERRED|EXCLUSIVE|READ ONLY))*"
@@ -95,21 +101,21 @@ def inspect_sql(
         return []
     # sqlglot logs the statements that it does not support, and logs must not contain argument values.
     logging.getLogger("sqlglot").disabled = True
-    reader = _Reader(budget, is_read_only, is_script)
+    reader = _RiskCollector(budget, is_read_only, is_script)
     try:
         is_parsed = reader.read(text)
     except RecursionError:
         raise TooComplexError from None
     if must_parse and not is_parsed and not reader.risks:
-        reader.risks.append(_Risk.UNPARSED)
+        reader.risks.append(_SqlRisk.UNPARSED)
     return [Finding(SQL, risk.value, value=text) for risk in dict.fromkeys(reader.risks)]
 
 
-class _Reader:
+class _RiskCollector:
     """Collects the risks of one text in several dialects."""
 
     def __init__(self, budget: Budget, is_read_only: bool, is_script: bool) -> None:
-        self.risks: list[_Risk] = []
+        self.risks: list[_SqlRisk] = []
         self._is_read_only = is_read_only
         self._is_script = is_script
         self._budget = budget
@@ -117,7 +123,7 @@ class _Reader:
     def read(self, text: str) -> bool:
         """Return whether a dialect parses all statements."""
         if re.search(r"/\*M?!", text):  # MySQL executes these comments.
-            self.risks.append(_Risk.CODE)
+            self.risks.append(_SqlRisk.CODE)
         required = _LEXICAL_DIALECTS if _AMBIGUOUS.search(text) else 1
         is_parsed = False
         for count, name in enumerate(_DIALECTS, 1):
@@ -144,9 +150,9 @@ class _Reader:
             is_parsed &= is_write is not None
             writes.append(bool(is_write))
         if any(writes) and self._is_read_only:
-            self.risks.append(_Risk.READ_ONLY)
+            self.risks.append(_SqlRisk.READ_ONLY)
         if any(writes) and len(writes) > 1 and not self._is_script:
-            self.risks.append(_Risk.STACKED)
+            self.risks.append(_SqlRisk.STACKED)
         return was_parsed or is_parsed
 
     def _statement(self, dialect: Dialect, tokens: list[Token], outline: str, text: str) -> bool | None:
@@ -168,9 +174,9 @@ class _Reader:
             return None
         changes = list(tree.find_all(exp.Delete, exp.Update, exp.Insert, exp.Merge))
         if any(change.find_ancestor(exp.CTE, exp.Subquery) for change in changes):
-            self.risks.append(_Risk.HIDDEN_WRITE)
+            self.risks.append(_SqlRisk.HIDDEN_WRITE)
         if any(map(_is_unbounded, changes)):
-            self.risks.append(_Risk.UNBOUNDED)
+            self.risks.append(_SqlRisk.UNBOUNDED)
         is_query = isinstance(tree, exp.Query | exp.Values) and tree.find(exp.Into) is None
         return bool(changes) or not is_query or re.search(r"\b(?:SETVAL|NEXTVAL|LO_UNLINK) \(", outline) is not None
 

@@ -87,7 +87,7 @@ class FilePolicy:
         self._set = policy_set
         self._rules_cpu_seconds = rules_cpu_seconds
         self._origin = OriginCheck()
-        create = partial(_AgentPolicy, origin=self._origin, paths=protected_paths, cpu_seconds=rules_cpu_seconds)
+        create = partial(_CompiledFile, origin=self._origin, paths=protected_paths, cpu_seconds=rules_cpu_seconds)
         self._policies = {file: create(file) for file in policy_set.files}
         self._empty = create(LoadedFile("", ""))
         self._proposals = None if policy_set.proposal_file is None else ProposalRules(policy_set.proposal_file)
@@ -124,7 +124,7 @@ class FilePolicy:
         except NeedsWorkerError:
             return None
 
-    def _select(self, agent: str, report: Report) -> _AgentPolicy:
+    def _select(self, agent: str, report: Report) -> _CompiledFile:
         if (file := self._set.select(agent)) is not None:
             return self._policies[file]
         # The checks still run. Otherwise a missing file would turn a denial into a review.
@@ -166,7 +166,7 @@ class _CachedLabeling:
         return self._cached(tool) if len(tool) <= MAX_CACHED_NAME else self._file.labels_of(tool)
 
 
-class _AgentPolicy:
+class _CompiledFile:
     """The rules and checks of one file.
 
     `FilePolicy` creates one for each file, and calls `evaluate` on the one that the agent's fixed name selects. The

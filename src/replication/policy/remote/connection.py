@@ -76,7 +76,7 @@ def _pinned_context(pins: Collection[str]) -> ssl.SSLContext:
     return context
 
 
-class Server:
+class PolicyServer:
     """A policy server, with a pool of connections.
 
     Raises:

@@ -18,7 +18,7 @@ from replication.policy.engine import (
     failed_evaluation,
 )
 from replication.policy.evaluation import Answer, Evaluation
-from replication.policy.remote.connection import Server, ServerError
+from replication.policy.remote.connection import PolicyServer, ServerError
 from replication.policy.remote.settings import HttpSettings
 
 _DEFAULT_REASON: Final = "decided by the policy server"
@@ -42,7 +42,7 @@ class _AuthzenAnswer(Struct):
     context: dict[str, Any] | None = None
 
 
-async def ask_opa(server: Server, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
+async def ask_opa(server: PolicyServer, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
     """Ask for a document of OPA's data API.
 
     Raises:
@@ -62,7 +62,7 @@ async def ask_opa(server: Server, settings: HttpSettings, policy_input: PolicyIn
     return evaluation_of(result, policy_input)
 
 
-async def ask_authzen(server: Server, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
+async def ask_authzen(server: PolicyServer, settings: HttpSettings, policy_input: PolicyInput) -> Evaluation:
     """Ask for an access evaluation. The agent is the subject, and the tool is the resource.
 
     Raises:

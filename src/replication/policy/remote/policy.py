@@ -9,7 +9,7 @@ from typing import Final
 
 from replication.policy.engine import PolicyInput, ProposalInput, lost_evaluation
 from replication.policy.evaluation import Answer, Evaluation
-from replication.policy.remote.connection import Server, ServerError
+from replication.policy.remote.connection import PolicyServer, ServerError
 from replication.policy.remote.decisions import UnrepresentableError, ask_authzen, ask_opa
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
 
@@ -27,7 +27,7 @@ class HttpPolicy:
     checks: Final = ()
 
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
-        self._ask_server = partial(_ASK_BY_PROTOCOL[settings.protocol], Server(settings, node_dir), settings)
+        self._ask_server = partial(_ASK_BY_PROTOCOL[settings.protocol], PolicyServer(settings, node_dir), settings)
         # A policy that was written for tool calls would approve releases or reject quarantines by accident.
         self._sends_proposals = settings.send_proposals
 

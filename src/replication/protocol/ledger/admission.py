@@ -363,7 +363,7 @@ def require_valid_equivocation(proof: Equivocation, epoch: Epoch, cluster: str, 
             )
 
 
-class Admission:
+class AdmissionCache:
     """An LRU cache of admitted commands, which avoids parsing and verifying the same command twice.
 
     `VotingApplication` owns the cache. It calls `admit` for every command, whether the command arrives alone or in a

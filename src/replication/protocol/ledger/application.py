@@ -1,7 +1,7 @@
 """The voting state machine, adapted to the interface that the ordering protocol requires.
 
 The application is deterministic. It reads no clock, and its only I/O is looking up finished proposals through
-`state.History`. Only open proposals are kept in memory.
+`state.FinishedProposals`. Only open proposals are kept in memory.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from replication.errors import InvariantError
-from replication.protocol.ledger.admission import Admission, attach
+from replication.protocol.ledger.admission import AdmissionCache, attach
 from replication.protocol.ledger.execution import Execution, execute, select
-from replication.protocol.ledger.results import CheckResult, Outcome, Reason, refused
+from replication.protocol.ledger.results import CheckResult, CommandOutcome, Reason, refused
 from replication.protocol.ledger.state import State
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AHEAD_MS, check_command
 from replication.protocol.ordering.application import Command, Selection
@@ -29,7 +29,7 @@ class VotingApplication:
 
     def __init__(self, state: State) -> None:
         self.state = state
-        self._admission = Admission(state.genesis.cluster)
+        self._admission = AdmissionCache(state.genesis.cluster)
 
     @property
     def epoch(self) -> Epoch:
@@ -87,7 +87,7 @@ class VotingApplication:
         self.state = execution.state
         self._admission.forget(execution.commands)
 
-    def final_outcomes(self, command: Command) -> list[Outcome | None]:
+    def final_outcomes(self, command: Command) -> list[CommandOutcome | None]:
         """Return the outcome of each item of a command, where the committed state has already made it final.
 
         An outcome is a rejection, or the original result if the item is a duplicate. It is None if the item may still
@@ -95,7 +95,7 @@ class VotingApplication:
         """
         return [self._final_outcome(result, command.epoch) for result in check_command(self.state, command)]
 
-    def refusals(self, command: Command, now_ms: int) -> list[Outcome | None]:
+    def refusals(self, command: Command, now_ms: int) -> list[CommandOutcome | None]:
         """Return the reasons why a command would have no effect if it were committed at `now_ms`.
 
         The result has one outcome per item. It is an empty list unless the command is a batch, a device statement or a
@@ -109,7 +109,7 @@ class VotingApplication:
         ]
         return [] if None in outcomes else outcomes
 
-    def _final_outcome(self, result: CheckResult, epoch: int) -> Outcome | None:
+    def _final_outcome(self, result: CheckResult, epoch: int) -> CommandOutcome | None:
         if result.final:
             return result.outcome
         if epoch < self.epoch.number:

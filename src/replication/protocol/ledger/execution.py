@@ -21,7 +21,7 @@ from replication.protocol.ledger.results import (
     DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
     CheckResult,
-    Outcome,
+    CommandOutcome,
     Reason,
     internal_error,
     refused,
@@ -92,7 +92,7 @@ class Execution:
     recorded_view: int = 0
     """The highest recorded view of the block's own epoch, even if the block ends that epoch."""
     entries: list[Entry] = field(default_factory=list)
-    outcomes: dict[str, list[Outcome]] = field(default_factory=dict)
+    outcomes: dict[str, list[CommandOutcome]] = field(default_factory=dict)
     commands: list[bytes] = field(default_factory=list)
     effective: list[Command] = field(default_factory=list)
     """The commands that added at least one audit entry."""
@@ -165,7 +165,7 @@ class Execution:
         if self.size > size:
             self.effective.append(command)
 
-    def _outcomes(self, command: Command) -> list[Outcome]:
+    def _outcomes(self, command: Command) -> list[CommandOutcome]:
         body = command.body
         if isinstance(body, Equivocation):
             return [self._record_equivocation(body)]
@@ -183,12 +183,12 @@ class Execution:
 
     def _add_if_accepted(
         self, result: CheckResult, event_type: AuditEventType, proposal_id: str, actor: str, data: Data
-    ) -> Outcome:
+    ) -> CommandOutcome:
         if result.outcome is not None:
             return result.outcome
-        return Outcome(True, "", "", proposal_id, self.add(event_type, proposal_id, actor, data).sequence)
+        return CommandOutcome(True, "", "", proposal_id, self.add(event_type, proposal_id, actor, data).sequence)
 
-    def _propose(self, batch: SignedBatch, index: int) -> Outcome:
+    def _propose(self, batch: SignedBatch, index: int) -> CommandOutcome:
         proposal = batch.proposals[index]
         result = check_proposal(self.state, proposal, batch.statement.record)
         proposal_id = format_proposal_id(self.state.proposals + 1)
@@ -197,9 +197,9 @@ class Execution:
         entry = self.add(AuditEventType.PROPOSE, proposal_id, batch.signer, batch.inclusion_proof(index))
         if proposal.call is not None and proposal.call.withdrawal_key:
             self.withdraw(self.state.open[proposal.digest], proposal.call.withdrawal_key)
-        return Outcome(True, "", "", proposal_id, entry.sequence)
+        return CommandOutcome(True, "", "", proposal_id, entry.sequence)
 
-    def _vote(self, ballot: SignedBallot) -> list[Outcome]:
+    def _vote(self, ballot: SignedBallot) -> list[CommandOutcome]:
         results = check_ballot(self.state, ballot)
         ids = tuple(
             self.state.open[vote.proposal].id if result is TAKES_EFFECT else ""
@@ -218,11 +218,11 @@ class Execution:
                 first = result.contradicts.proof
                 self._record_equivocation(Equivocation(ballot.signer, first, ballot.inclusion_proof(index)))
         return [
-            result.outcome or Outcome(True, "", "", proposal_id, sequence)
+            result.outcome or CommandOutcome(True, "", "", proposal_id, sequence)
             for result, proposal_id in zip(results, ids, strict=True)
         ]
 
-    def _record_equivocation(self, proof: Equivocation) -> Outcome:
+    def _record_equivocation(self, proof: Equivocation) -> CommandOutcome:
         """Record an equivocation proof in the audit log.
 
         If the conflicting votes are on an open proposal, the audit entry names that proposal.
@@ -234,7 +234,7 @@ class Execution:
             check_equivocation(self.state, proof), AuditEventType.EQUIVOCATION, proposal_id, CLUSTER_ACTOR, proof
         )
 
-    def _record(self, signed: Signed) -> Outcome:
+    def _record(self, signed: Signed) -> CommandOutcome:
         result = check_record(self.state, signed)
         record = signed.record
         if result.outcome is not None:
@@ -243,7 +243,7 @@ class Execution:
             item = self.state.open[signed.record.proposal]
             key = signed.record.withdrawal_key
             entry = self.withdraw(item, key) if key else self.decide(item, TallyCause.CLOSED, signed)
-            return Outcome(True, "", "", item.id, entry.sequence)
+            return CommandOutcome(True, "", "", item.id, entry.sequence)
         if isinstance(record, ChargeRequest):
             charged = ChargedCall(*record.subject, charges_of(record.verdicts), len(encode(signed)), record.fixed_parts)
             return self._add_if_accepted(result, AuditEventType.CHARGE, "", signed.signer, charged)

@@ -7,7 +7,7 @@ from msgspec import Raw
 from agent_consensus.formats.names import is_agent
 from replication._util.limits import parse_proposal_id
 from replication.protocol.ledger.grant_table import MAX_GRANTS, MAX_GRANTS_PER_AGENT
-from replication.protocol.ledger.results import TAKES_EFFECT, CheckResult, Outcome, Reason, refused
+from replication.protocol.ledger.results import TAKES_EFFECT, CheckResult, CommandOutcome, Reason, refused
 from replication.protocol.ledger.state import State
 from replication.protocol.schema.grants import GRANT, MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, GrantScope
 from replication.protocol.schema.records import Disclosure, Proposal, SaltedDigest
@@ -75,4 +75,6 @@ def check_revocation(state: State, proposal_id: str) -> CheckResult:
         return TAKES_EFFECT
     if number > state.proposals or any(item.number == number for item in state.open.values()):
         return CheckResult(refused(Reason.GRANT_REFUSED, f"{proposal_id} is not decided yet", proposal_id))
-    return CheckResult(Outcome(True, Reason.DUPLICATE.value, f"{proposal_id} is not in force", proposal_id), final=True)
+    return CheckResult(
+        CommandOutcome(True, Reason.DUPLICATE.value, f"{proposal_id} is not in force", proposal_id), final=True
+    )

@@ -188,7 +188,7 @@ ENDINGS: Final = {
 """The words that follow the ID of a canceled proposal in a message, by the cause of its tally."""
 
 
-class Outcome(Struct, frozen=True):
+class CommandOutcome(Struct, frozen=True):
     """The result of a command, or of one item of a command.
 
     Attributes:
@@ -215,7 +215,7 @@ class CheckResult(Struct, frozen=True):
         contradicts: The committed vote that the item contradicts, if the pair is a new equivocation proof.
     """
 
-    outcome: Outcome | None = None
+    outcome: CommandOutcome | None = None
     final: bool = False
     contradicts: RecordedVote | None = None
 
@@ -233,9 +233,9 @@ class CheckResult(Struct, frozen=True):
 TAKES_EFFECT: Final = CheckResult()
 
 
-def refused(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> Outcome:
+def refused(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> CommandOutcome:
     """Return the outcome of a rejected item. `message` tells the user what failed and how to fix it."""
-    return Outcome(False, reason.value, message, proposal_id, entry)
+    return CommandOutcome(False, reason.value, message, proposal_id, entry)
 
 
 DETERMINISTIC_ERRORS: Final = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
@@ -245,7 +245,7 @@ Host-dependent exceptions such as `MemoryError` must propagate, or nodes would d
 """
 
 
-def internal_error(error: Exception) -> Outcome:
+def internal_error(error: Exception) -> CommandOutcome:
     """Return the outcome of a command whose processing raised an unexpected exception."""
     message = f"the ledger raised an unexpected error while processing the command. Report this bug: {error!r:.200}"
     return refused(Reason.INTERNAL_RULE_ERROR, message)

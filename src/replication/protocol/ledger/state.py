@@ -248,7 +248,7 @@ class FinishedProposal(Struct, frozen=True):
         )
 
 
-class History(Protocol):
+class FinishedProposals(Protocol):
     """A source of finished proposals, which the state does not keep in memory. Each lookup takes at most O(log n).
 
     The node's store implements this interface, and `State` calls it while commands are checked and executed.
@@ -268,7 +268,7 @@ class History(Protocol):
 
 
 class EmptyHistory:
-    """A `History` without proposals, for replaying an audit log without checking commands."""
+    """A `FinishedProposals` without proposals, for replaying an audit log without checking commands."""
 
     def finished(self, _digest: str) -> FinishedProposal | None:
         """Return None, because an empty history has no proposals."""
@@ -386,7 +386,7 @@ class State:
 
     genesis: Annotated[Genesis, FieldKind.EXTERNAL]
     """The genesis file of the cluster."""
-    history: Annotated[History, FieldKind.EXTERNAL]
+    history: Annotated[FinishedProposals, FieldKind.EXTERNAL]
     """The source of finished proposals, which the state does not keep in memory."""
     epoch: Annotated[Epoch, FieldKind.VALUE]
     """The current voters, executors and voting rules."""
@@ -483,7 +483,7 @@ class State:
     """The working data of the block at `height`."""
 
     @classmethod
-    def initial(cls, genesis: Genesis, history: History) -> State:
+    def initial(cls, genesis: Genesis, history: FinishedProposals) -> State:
         """Return the state before the genesis entry. A successor cluster starts with holds and approvers (§17.11)."""
         document = genesis.document
         return cls(

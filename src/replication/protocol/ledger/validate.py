@@ -26,7 +26,7 @@ from replication.protocol.ledger.results import (
     ENDINGS,
     TAKES_EFFECT,
     CheckResult,
-    Outcome,
+    CommandOutcome,
     Reason,
     internal_error,
     refused,
@@ -481,7 +481,7 @@ def check_device_statement(state: State, statement: DeviceStatement) -> CheckRes
     return _check_devices(state, approver, statement.key, record)
 
 
-def unknown_device(approver: str) -> Outcome:
+def unknown_device(approver: str) -> CommandOutcome:
     """Return the rejection of a statement whose key is not enrolled."""
     message = f"the signing key is not an enrolled device of approver {approver}. See `acp admin approvers list`"
     return refused(Reason.UNKNOWN_DEVICE, message)
@@ -705,7 +705,7 @@ def _reject(reason: Reason, message: str, proposal_id: str = "", entry: int = -1
 def _duplicate(description: str, proposal_id: str, entry: int) -> CheckResult:
     """Return the successful result for an item that is already committed."""
     message = f"{description} is already in the audit log"
-    return CheckResult(Outcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
+    return CheckResult(CommandOutcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
 
 
 def _defer(reason: Reason, message: str, proposal_id: str = "") -> CheckResult:

@@ -32,7 +32,7 @@ MAX_BACKOFF_MS: Final = 30_000
 
 
 @dataclass(slots=True)
-class _Source:
+class _SyncPeer:
     """The sync state of one peer."""
 
     height: int = 0
@@ -55,12 +55,12 @@ class BlockSync:
 
     def __init__(self) -> None:
         self._timeout_ms = MIN_TIMEOUT_MS
-        self._sources: dict[str, _Source] = {}
+        self._sources: dict[str, _SyncPeer] = {}
         self._virtual_time_ms = 0
 
     def record_height(self, peer: str, height: int) -> None:
         """Record that `peer` claims to have blocks up to `height`."""
-        source = self._sources.setdefault(peer, _Source())
+        source = self._sources.setdefault(peer, _SyncPeer())
         source.height = max(source.height, height)
 
     def choose(self, height: int, peers: Iterable[str], now_ms: int, *, probe: bool = False) -> str | None:
@@ -70,7 +70,7 @@ class BlockSync:
         """
         candidates = []
         for peer in peers:
-            source = self._sources.setdefault(peer, _Source())
+            source = self._sources.setdefault(peer, _SyncPeer())
             if source.backoff_until_ms <= now_ms and (probe or source.height > height):
                 candidates.append((source.spent_ms, peer))
         return min(candidates)[1] if candidates else None
@@ -80,7 +80,7 @@ class BlockSync:
 
         The timeout is shorter if another peer also claims to have the blocks.
         """
-        others = [self._sources.get(peer, _Source()) for peer in peers if peer != current_peer]
+        others = [self._sources.get(peer, _SyncPeer()) for peer in peers if peer != current_peer]
         has_alternative = any(source.height > height for source in others)
         return self._timeout_ms if has_alternative else max(self._timeout_ms, ONLY_SOURCE_TIMEOUT_MS)
 

@@ -30,7 +30,7 @@ _ANY_BLOCK: Final = ""
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingCommand:
     """A command in the mempool, with its delivery and timer state.
 
     Attributes:
@@ -97,7 +97,7 @@ class Mempool:
     """
 
     def __init__(self) -> None:
-        self._pending: dict[str, _Pending] = {}
+        self._pending: dict[str, _PendingCommand] = {}
         self._ready: dict[str, int] = {}  # digest -> sequence number of becoming ready
         self._sequence = count()
         self._queues: defaultdict[tuple[str, bool], _AuthorQueue] = defaultdict(_AuthorQueue)
@@ -127,7 +127,7 @@ class Mempool:
                 f"ordered; the limits are {MAX_PENDING_PER_VOTER} items and {MAX_PENDING_BYTES_PER_VOTER} "
                 "bytes. Retry later."
             )
-        entry = known or _Pending(command, own, now_ms, now_ms)
+        entry = known or _PendingCommand(command, own, now_ms, now_ms)
         entry.own = entry.own or own
         if known is None:
             self._pending[command.digest] = entry
@@ -218,7 +218,7 @@ class Mempool:
                 self._dequeue(entry)
                 self._enqueue(entry, is_deferred=False)
 
-    def _enqueue(self, entry: _Pending, *, is_deferred: bool) -> None:
+    def _enqueue(self, entry: _PendingCommand, *, is_deferred: bool) -> None:
         command = entry.command
         entry.is_deferred = is_deferred
         self._queues[command.author, is_deferred].add(command)
@@ -228,7 +228,7 @@ class Mempool:
         else:
             self._ready[command.digest] = next(self._sequence)
 
-    def _dequeue(self, entry: _Pending) -> None:
+    def _dequeue(self, entry: _PendingCommand) -> None:
         command = entry.command
         self._queues[command.author, entry.is_deferred].remove(command)
         if not self._queues[command.author, entry.is_deferred].count:
@@ -395,7 +395,7 @@ class Mempool:
         command per author. If newer commands were broadcast too, the coordinator could ensure that the oldest command
         never gets a timer.
         """
-        oldest: dict[str, _Pending] = {}
+        oldest: dict[str, _PendingCommand] = {}
         for digest, since_ms in self._timers.items():
             if digest in self._ready and now_ms - since_ms >= late_ms:
                 oldest.setdefault(self._pending[digest].command.author, self._pending[digest])

@@ -26,7 +26,7 @@ OUTDATED_DISK: Final = (
 )
 
 
-class Recovery:
+class RestartRecovery:
     """The checks that decide whether a restarted replica may sign again.
 
     The replica creates one instance, and consults `signing_disabled_reason` before it signs. When a peer replies with

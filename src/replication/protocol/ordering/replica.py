@@ -50,7 +50,7 @@ from replication.protocol.ordering.messages import (
     timeout_rank,
 )
 from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings, ViewProgress
-from replication.protocol.ordering.recovery import Recovery
+from replication.protocol.ordering.recovery import RestartRecovery
 from replication.protocol.ordering.safety_rules import S, SafetyRules, SafetyState, Statement
 from replication.protocol.schema.records import (
     Block,
@@ -211,7 +211,7 @@ class Replica(Generic[E_]):
         self._safety = SafetyRules(voter, key, restored.hard_state)
         self._durable = restored.hard_state
         """The hard state that is known to be on disk."""
-        self._recovery = Recovery(voter, cluster, key, application, self._safety, restored.spare_incarnation)
+        self._recovery = RestartRecovery(voter, cluster, key, application, self._safety, restored.spare_incarnation)
         self._builder: BlockBuilder[E_] = BlockBuilder(cluster, application, self, self._send)
         self._heartbeats = HeartbeatSchedule(voter, self._settings.heartbeat_ms)
         self._bodies = {block.hash: block for block in restored.bodies if block.height == self.height + 1}

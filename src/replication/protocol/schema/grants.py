@@ -132,7 +132,7 @@ def value_in(evidence: bytes) -> str:
     return value_text(document["value"]) if isinstance(document, dict) and list(document) == ["value"] else ""
 
 
-class _Finding(Protocol):
+class _FindingLike(Protocol):
     @property
     def argument(self) -> str: ...
     @property
@@ -141,7 +141,7 @@ class _Finding(Protocol):
     def grantable(self) -> Grantable: ...
 
 
-def grantable_value(finding: _Finding) -> str:
+def grantable_value(finding: _FindingLike) -> str:
     """Return the value of the grant that would remove a finding, or an empty string if no grant would."""
     if not finding.grantable or not re.match(_ARGUMENT_PATTERN, finding.argument):
         return ""

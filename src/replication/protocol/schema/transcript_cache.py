@@ -56,18 +56,18 @@ class TranscriptQuotaError(ValueError):
 
 
 @dataclass(eq=False, slots=True)
-class _Account:
+class _CacheAccount:
     name: str
     used_at: float
     used_bytes: int = ACCOUNT_OVERHEAD_BYTES
     conversations: OrderedDict[str, Transcript] = field(default_factory=OrderedDict)
     """The transcripts that the cache keeps alive, by head, least recently used first."""
-    prefixes: dict[str, KeyedRef[_Charge, Transcript]] = field(default_factory=dict)
+    prefixes: dict[str, KeyedRef[_CachedSize, Transcript]] = field(default_factory=dict)
     """Every transcript of the account that is in memory, by head."""
 
 
-class _Charge(NamedTuple):
-    account: _Account
+class _CachedSize(NamedTuple):
+    account: _CacheAccount
     head: str
     size: int
 
@@ -89,8 +89,8 @@ class TranscriptCache:
         # Transcripts that wait for the policy cannot be evicted, so no party may be able to hold all of the memory.
         self._max_bytes = min(MAX_CACHE_BYTES, 3 * self._pool.max_bytes // 4)
         self._max_account_bytes = min(MAX_ACCOUNT_TRANSCRIPT_BYTES, self._pool.max_bytes // 2)
-        self._accounts = OrderedDict[str, _Account]()
-        self._freed: list[KeyedRef[_Charge, Transcript]] = []
+        self._accounts = OrderedDict[str, _CacheAccount]()
+        self._freed: list[KeyedRef[_CachedSize, Transcript]] = []
 
     def get(self, account: str, head: str, now: float) -> Transcript | None:
         """Return the account's transcript with this head, or None if the cache lacks it."""
@@ -129,7 +129,7 @@ class TranscriptCache:
         self.expire(now)
         self._pool.expire(now)
         if account not in self._accounts:
-            self._accounts[account] = _Account(account, now)
+            self._accounts[account] = _CacheAccount(account, now)
             self._pool.charge(self, ACCOUNT_OVERHEAD_BYTES)
         owner = self._accounts[account]
         self._touch(owner, now)
@@ -169,7 +169,7 @@ class TranscriptCache:
         self._collect()
         return self.used_bytes < before
 
-    def _evict_smaller(self, owner: _Account) -> bool:
+    def _evict_smaller(self, owner: _CacheAccount) -> bool:
         """Evict a smaller party's conversation if `owner` needs no more than the room to upload one transcript.
 
         Otherwise a cache full of short, finished conversations would refuse every longer one. The smaller party only
@@ -187,25 +187,25 @@ class TranscriptCache:
         owner = self._accounts[account]
         # The callback can run at any moment and in any thread, so it only makes a note.
         owner.prefixes[transcript.head] = KeyedRef(
-            transcript, self._freed.append, _Charge(owner, transcript.head, size)
+            transcript, self._freed.append, _CachedSize(owner, transcript.head, size)
         )
         owner.conversations[transcript.head] = transcript
         if transcript.parent is not None:
             owner.conversations.pop(transcript.parent.head, None)
         return transcript
 
-    def _victim(self, owner: _Account) -> _Account:
+    def _victim(self, owner: _CacheAccount) -> _CacheAccount:
         """Return the account that must give up a conversation so that `owner` can grow."""
         if owner.used_bytes > self._max_account_bytes:
             return owner
         candidates = (account for account in self._accounts.values() if account.conversations)
         return max([owner, *candidates], key=lambda account: account.used_bytes)
 
-    def _touch(self, account: _Account, now: float) -> None:
+    def _touch(self, account: _CacheAccount, now: float) -> None:
         account.used_at = now
         self._accounts.move_to_end(account.name)
 
-    def _charge(self, account: _Account, size: int) -> None:
+    def _charge(self, account: _CacheAccount, size: int) -> None:
         account.used_bytes += size
         self._pool.charge(self, size)
         if account.used_bytes == ACCOUNT_OVERHEAD_BYTES:

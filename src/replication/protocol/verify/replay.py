@@ -129,7 +129,7 @@ def _family_names(agent: str) -> list[str]:
 
 
 @dataclass
-class _OpenProposal:
+class _ReplayedProposal:
     """The replay state of a proposal that is not decided yet."""
 
     proposal: Proposal
@@ -182,7 +182,7 @@ class AuditLogReplay:
     epoch_chain: EpochChain
     counts: Counter[str] = field(default_factory=Counter)
     proposals: int = 0
-    open: dict[str, _OpenProposal] = field(default_factory=dict)
+    open: dict[str, _ReplayedProposal] = field(default_factory=dict)
     faulty: dict[str, int] = field(default_factory=dict)
     _quota_use: Counter[tuple[object, ...]] = field(default_factory=Counter)
     """The number of open proposals for each of the `_quota_keys`."""
@@ -277,7 +277,9 @@ class AuditLogReplay:
             case InclusionProof(item=proposal, signed=Signed(record=batch)):
                 number = parse_proposal_id(entry.proposal_id)
                 rules = self.epoch_chain.at(batch.epoch).rules
-                self.open[proposal.digest] = _OpenProposal(proposal, entry.proposal_id, number, entry.time_ms, rules)
+                self.open[proposal.digest] = _ReplayedProposal(
+                    proposal, entry.proposal_id, number, entry.time_ms, rules
+                )
                 self._quota_use.update(_quota_keys(proposal))
                 self._remember(entry.sequence, proposal.digest, batch.root, proposal.action, proposal.request_id)
             case CommittedBallot(ballot=ballot, proposals=counted):
@@ -302,8 +304,8 @@ class AuditLogReplay:
         self._totals.begin_block(header.time_ms, is_repair=is_repair)
         self._touched: dict[str, None] = dict.fromkeys(self.open) if self._begins_epoch else {}
         self._begins_epoch = False
-        self._approved: _OpenProposal | None = None
-        self._checkpoint: _OpenProposal | None = None
+        self._approved: _ReplayedProposal | None = None
+        self._checkpoint: _ReplayedProposal | None = None
         self._changed = set[str]()
         self._releases: list[Proposal] = []  # the releases that this block approves
         self._blocked: dict[str, str] = {}  # the first quarantine or terminate that this block approves, by target
@@ -361,12 +363,12 @@ class AuditLogReplay:
             for item in self._status_list.items()
         )
 
-    def _expect_tally(self, remaining: list[Entry], item: _OpenProposal, cause: TallyCause) -> None:
+    def _expect_tally(self, remaining: list[Entry], item: _ReplayedProposal, cause: TallyCause) -> None:
         """Require the next entry to be the tally of this proposal, unless the tally is deferred."""
         if not self._is_tally_deferred(item):
             self._require_tally(remaining, item, cause)
 
-    def _require_tally(self, remaining: list[Entry], item: _OpenProposal, cause: TallyCause) -> None:
+    def _require_tally(self, remaining: list[Entry], item: _ReplayedProposal, cause: TallyCause) -> None:
         tally = remaining[0].data if remaining else None
         # The replay has only lower bounds of the totals, so it cannot tell whether a call had to end this way.
         is_over_limit = isinstance(tally, Tally) and tally.cause == TallyCause.LIMIT
@@ -379,10 +381,10 @@ class AuditLogReplay:
             )
         self._tally(remaining.pop(0), tally, item)
 
-    def _is_tally_deferred(self, item: _OpenProposal) -> bool:
+    def _is_tally_deferred(self, item: _ReplayedProposal) -> bool:
         return (item.proposal.action == "governance" and self._approved is not None) or self._is_voided(item)
 
-    def _is_voided(self, item: _OpenProposal) -> bool:
+    def _is_voided(self, item: _ReplayedProposal) -> bool:
         """Return whether a decision in the current block has canceled this open proposal.
 
         A release cancels a proposed hold, a governance change cancels a conflicting governance proposal, and a
@@ -407,7 +409,7 @@ class AuditLogReplay:
             isinstance(entry.data, Tally) and entry.data.cause not in (TallyCause.CLOSED, TallyCause.WITHDRAWN)
         )
 
-    def _count(self, item: _OpenProposal) -> Count:
+    def _count(self, item: _ReplayedProposal) -> Count:
         proposal = item.proposal
         votes = {voter: vote.value for voter, (vote, _) in item.votes.items()}
         epoch = self.epoch if item.rules is self.epoch.rules else replace(self.epoch, rules=item.rules)
@@ -526,7 +528,9 @@ class AuditLogReplay:
             self._check_share(proposal)
         else:
             self._check_pending_call(proposal, proposal.call)
-        self.open[proposal.digest] = _OpenProposal(proposal, entry.proposal_id, self.proposals, self._time_ms, rules)
+        self.open[proposal.digest] = _ReplayedProposal(
+            proposal, entry.proposal_id, self.proposals, self._time_ms, rules
+        )
         self._quota_use.update(_quota_keys(proposal))
         self._remember(entry.sequence, proposal.digest, root, proposal.action, proposal.request_id)
 
@@ -625,7 +629,7 @@ class AuditLogReplay:
                 item.votes[voter] = (vote, entry.sequence)
                 self._touched[vote.proposal] = None
 
-    def _tally(self, entry: Entry, tally: Tally, item: _OpenProposal) -> None:
+    def _tally(self, entry: Entry, tally: Tally, item: _ReplayedProposal) -> None:
         self._count(item).check(tally, item.id)
         check_call_end(item.proposal, tally)
         require(
@@ -686,7 +690,7 @@ class AuditLogReplay:
                 executors if "any removal" in item.subjects and item.subjects & executors else item.subjects
             )
 
-    def _update_status_list(self, item: _OpenProposal, sequence: int) -> None:
+    def _update_status_list(self, item: _ReplayedProposal, sequence: int) -> None:
         """Apply an approved proposal to the status list."""
         proposal = item.proposal
         fields = proposal.action, proposal.target, item.id, proposal.digest, sequence, self._time_ms
@@ -834,7 +838,7 @@ class AuditLogReplay:
         self._view = 0
         self._begins_epoch = True
 
-    def _require_applied(self, entry: Entry, approved: _OpenProposal) -> None:
+    def _require_applied(self, entry: Entry, approved: _ReplayedProposal) -> None:
         data = entry.data
         applied = (data.proposal, bytes(data.change)) if isinstance(data, ApprovedChange) else None
         expected = approved.proposal.digest, evidence_text(approved.proposal.evidence)

@@ -178,7 +178,7 @@ async def list_agents(
     _check(agent_filter, limit)
     sections = _sections(agent_filter.status)
     section, after = _read_cursor(cursor, sections)
-    reader = _Reader(client, agent_filter, min(max(limit + 1, MIN_BATCH_SIZE), DEFAULT_PAGE_SIZE))
+    reader = _BatchReader(client, agent_filter, min(max(limit + 1, MIN_BATCH_SIZE), DEFAULT_PAGE_SIZE))
     page = _PageBuilder(agent_filter.prefix, limit)
     for _ in range(MAX_BATCHES):
         agents, end = await reader.batch(section, after)
@@ -279,7 +279,7 @@ class _PageBuilder:
         return AgentPage(tuple(self.agents), cursor, tuple(self.folded), problems)
 
 
-class _Reader:
+class _BatchReader:
     """The source of the batches of one page. It requests the holds on each name only once."""
 
     def __init__(self, client: AsyncClient, agent_filter: AgentFilter, size: int) -> None:

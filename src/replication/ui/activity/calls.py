@@ -28,8 +28,8 @@ from replication.ui.activity.voters import VoterPanel
 
 __all__ = [
     "OUTCOME_FILTERS",
-    "CallCounts",
     "CallFilter",
+    "CallHistogram",
     "CallOutcome",
     "CallPage",
     "LoggedCall",
@@ -73,7 +73,7 @@ class CallPage:
 
 
 @dataclass(frozen=True, slots=True)
-class CallCounts:
+class CallHistogram:
     """The approximate numbers of calls in consecutive periods of `bucket_ms`, the first of which starts at `start_ms`.
 
     Attributes:
@@ -225,7 +225,7 @@ async def _fetch_from_quorum(reader: CallReader, state: Cursor, *, may_retry: bo
     return reader.has_quorum
 
 
-async def count_calls(client: AsyncClient, since_ms: int, until_ms: int, buckets: int) -> CallCounts:
+async def count_calls(client: AsyncClient, since_ms: int, until_ms: int, buckets: int) -> CallHistogram:
     """Count the allowed, denied and reviewed calls in up to `buckets` periods of whole minutes.
 
     The last period contains `until_ms`. Each voter counts its own verdicts, and each number is the (f + 1)-th largest
@@ -258,7 +258,7 @@ async def count_calls(client: AsyncClient, since_ms: int, until_ms: int, buckets
     def combine(series: Callable[[VerdictHistogram], tuple[int, ...]]) -> tuple[int, ...]:
         return tuple(sorted(counts)[-panel.witnesses] for counts in zip(*map(series, reports.values()), strict=True))
 
-    return CallCounts(
+    return CallHistogram(
         start_ms,
         bucket_ms,
         combine(lambda counts: counts.allow),

@@ -28,7 +28,7 @@ from replication.errors import ResponseError
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
 from replication.ui.activity.outcomes import CallFilter, CallOutcome, LoggedCall, Subject
-from replication.ui.activity.reports import CallReports, Report, ReportedCall, key_of, with_deadline
+from replication.ui.activity.reports import CallReports, ReportedCall, VerdictReport, key_of, with_deadline
 from replication.ui.activity.voters import VoterPanel
 
 MAX_UNCONFIRMED: Final = 3
@@ -58,7 +58,7 @@ class CallReader:
         self._only_rejected_reviews = selection.outcome == "denied" and not cursor.is_forward
         """Whether the nodes skip the other reviewed calls. A stream needs those calls, to wait for their rejection."""
         self._unconfirmed = Counter[str]()
-        self._queues: dict[str, deque[Report]] = {}
+        self._queues: dict[str, deque[VerdictReport]] = {}
         self._calls: dict[Subject, ReportedCall] = {}
         self._productive = set[str]()
         """The voters that have delivered a further confirmed call since the last `fetch`."""
@@ -86,7 +86,7 @@ class CallReader:
         for voter in self._cursor.positions.keys() - set(self._panel.voters):
             del self._cursor.positions[voter]
 
-    async def _scan(self, voter: str, page_size: int) -> tuple[VerdictPage, list[Report]]:
+    async def _scan(self, voter: str, page_size: int) -> tuple[VerdictPage, list[VerdictReport]]:
         selection = self._filter
         if not self._cursor.is_forward and self._cursor.time_ms:
             # A voter that joined after the list began has only newer calls.
@@ -108,7 +108,7 @@ class CallReader:
         if len(page.verdicts) > page_size:
             raise ResponseError("the node returned more verdicts than were requested")
         await self._panel.learn_epoch(voter, page.epoch)
-        return page, [*map(Report.read, page.verdicts)]
+        return page, [*map(VerdictReport.read, page.verdicts)]
 
     @property
     def problems(self) -> dict[str, str]:

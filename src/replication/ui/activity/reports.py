@@ -30,7 +30,7 @@ from replication.ui.activity.voters import VoterPanel
 T = TypeVar("T")
 
 
-class Report(NamedTuple):
+class VerdictReport(NamedTuple):
     """One verdict as its voter reports it, with the time at which the voter logged it."""
 
     verdict: PermitVerdict
@@ -39,7 +39,7 @@ class Report(NamedTuple):
     details: CallDetails
 
     @classmethod
-    def read(cls, logged: LoggedVerdict) -> Report:
+    def read(cls, logged: LoggedVerdict) -> VerdictReport:
         """Decode a verdict from a node.
 
         Raises:
@@ -64,8 +64,8 @@ class ReportedCall:
     """
 
     call: LoggedCall
-    reports: dict[str, list[Report]]
-    deciding: dict[str, list[Report]]
+    reports: dict[str, list[VerdictReport]]
+    deciding: dict[str, list[VerdictReport]]
     epoch: Epoch
     rejected_at: frozenset[str]
 
@@ -100,11 +100,11 @@ class CallReports:
     """The verdicts and the reviews that the voters have reported, by call."""
 
     panel: VoterPanel
-    _verdicts: defaultdict[Subject, dict[str, list[Report]]] = field(default_factory=lambda: defaultdict(dict))
+    _verdicts: defaultdict[Subject, dict[str, list[VerdictReport]]] = field(default_factory=lambda: defaultdict(dict))
     _reviews: defaultdict[str, dict[str, CallReview]] = field(default_factory=lambda: defaultdict(dict))
     _forgotten_ms: dict[str, int] = field(default_factory=dict)
 
-    def add(self, voter: str, reports: Iterable[Report]) -> None:
+    def add(self, voter: str, reports: Iterable[VerdictReport]) -> None:
         """Add verdicts that a voter has reported."""
         for report in reports:
             self._verdicts[report.verdict.subject].setdefault(voter, []).append(report)
@@ -118,16 +118,16 @@ class CallReports:
         quorum = self.panel.epochs.latest.quorum
         allowed = {subject for subject, by_voter in self._verdicts.items() if _count_allows(by_voter) >= quorum}
 
-        async def find(voter: str) -> tuple[list[Report], dict[str, CallReview]]:
+        async def find(voter: str) -> tuple[list[VerdictReport], dict[str, CallReview]]:
             incomplete = (
                 subject for subject, known in self._verdicts.items() if voter not in known or subject not in allowed
             )
             wanted = tuple(dict.fromkeys((*keys, *map(key_of, incomplete))))
-            reports = list[Report]()
+            reports = list[VerdictReport]()
             reviews = dict[str, CallReview]()
             for start in range(0, len(wanted), MAX_PAGE_SIZE):
                 found = await self.panel.call(voter, FindCallsRequest(wanted[start : start + MAX_PAGE_SIZE]))
-                reports += map(Report.read, found.verdicts)
+                reports += map(VerdictReport.read, found.verdicts)
                 self._forgotten_ms[voter] = found.forgotten_ms
                 reviews.update((item.request, item) for item in found.reviews)
             return reports, reviews
@@ -141,7 +141,7 @@ class CallReports:
         """Decide every call from the reports so far."""
         return {subject: self._decide(subject, reports) for subject, reports in self._verdicts.items()}
 
-    def _decide(self, subject: Subject, reports: dict[str, list[Report]]) -> ReportedCall:
+    def _decide(self, subject: Subject, reports: dict[str, list[VerdictReport]]) -> ReportedCall:
         request, *_, requested_ms = subject
         chosen = {voter: min(items, key=_precedence) for voter, items in reports.items()}
         deciding = {
@@ -169,7 +169,7 @@ class CallReports:
         return ReportedCall(call, reports, deciding, epoch, frozenset(rejected_at))
 
 
-def _with_details(call: LoggedCall, reports: dict[str, Report], confirmations: int) -> LoggedCall:
+def _with_details(call: LoggedCall, reports: dict[str, VerdictReport], confirmations: int) -> LoggedCall:
     """Add the conversation, the arguments and the explanations that enough voters report alike."""
 
     def confirmed(values: Iterable[T]) -> list[T]:
@@ -193,9 +193,9 @@ def with_deadline(call: LoggedCall, is_too_old: bool) -> LoggedCall:
     return replace(call, outcome=CallOutcome.EXPIRED) if has_expired else call
 
 
-def _precedence(report: Report) -> tuple[int, int]:
+def _precedence(report: VerdictReport) -> tuple[int, int]:
     return report.verdict.precedence
 
 
-def _count_allows(reports: dict[str, list[Report]]) -> int:
+def _count_allows(reports: dict[str, list[VerdictReport]]) -> int:
     return sum(any(item.verdict.value is VerdictValue.ALLOW for item in items) for items in reports.values())

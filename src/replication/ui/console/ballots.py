@@ -22,7 +22,7 @@ _OCCURRENCE_FIELDS: Final = frozenset({"call_id", "conversation", "previous"})
 
 
 @dataclass(frozen=True, slots=True)
-class Ballot:
+class VoteForm:
     """A proposal as it is presented to one user.
 
     Attributes:
@@ -55,7 +55,7 @@ def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) 
     return not user.identities or any(find_vote(proposal, name) is None for name in user.identities)
 
 
-def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> Ballot:
+def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> VoteForm:
     """Work out whether and how a user can vote on a proposal."""
     cache = console.cache
     submitted = cache.submitted_vote(proposal.id)
@@ -70,7 +70,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
     description = cache.description(proposal)
     needs_reason = cache.rules.approval.needs_reason(ruled_as(proposal.action))
     is_quick = views.is_short_call(description) and not needs_reason
-    return Ballot(
+    return VoteForm(
         proposal=proposal,
         description=description,
         voters=voters,

@@ -41,7 +41,7 @@ class Series(NamedTuple):
     counts: Sequence[int]
 
 
-class Segment(NamedTuple):
+class BarSegment(NamedTuple):
     """The part of a bar that belongs to one series, in pixels from the top of the plot."""
 
     fill: str
@@ -55,7 +55,7 @@ class Bar(NamedTuple):
     left: float
     time: str
     counts: tuple[int, ...]
-    segments: tuple[Segment, ...]
+    segments: tuple[BarSegment, ...]
 
 
 class Tick(NamedTuple):
@@ -113,13 +113,13 @@ def _abbreviate(number: int) -> str:
     return str(number)
 
 
-def _segments(series: Sequence[Series], counts: Sequence[int], top_count: int) -> Iterator[Segment]:
+def _segments(series: Sequence[Series], counts: Sequence[int], top_count: int) -> Iterator[BarSegment]:
     top = float(PLOT_HEIGHT)
     for item, number in zip(series, counts, strict=True):
         if number:
             height = max(PLOT_HEIGHT * number / top_count, MIN_SEGMENT_HEIGHT)
             top -= height
-            yield Segment(item.fill, round(top, 1), round(height, 1))
+            yield BarSegment(item.fill, round(top, 1), round(height, 1))
 
 
 class Pair(NamedTuple):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from replication._util.times import host_time_ms
-from replication.admin.doctor.checks import THIS_CLIENT, Finding, Severity
+from replication.admin.doctor.checks import THIS_CLIENT, DoctorFinding, Severity
 from replication.api.client import ClientConfig, Endpoint
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.doctor import examine_cluster
@@ -39,16 +39,16 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class CheckupReport:
     """The result of one examination.
 
     The page shows `findings`, and not the `omitted` others. `serious` has all findings that affect the availability.
     """
 
-    findings: list[Finding]
+    findings: list[DoctorFinding]
     omitted: int
     time_ms: int
-    serious: Collection[Finding] = ()
+    serious: Collection[DoctorFinding] = ()
 
 
 class Checkup:
@@ -57,11 +57,11 @@ class Checkup:
     def __init__(self, cache: ConsoleCache) -> None:
         self._cache = cache
         self._task: asyncio.Task[None] | None = None
-        self._report: Report | None = None
+        self._report: CheckupReport | None = None
         self._ended = -math.inf
         self._conditions: object = None
 
-    async def report(self) -> Report | None:
+    async def report(self) -> CheckupReport | None:
         """Return the latest report, or None if the first examination is still running."""
         voters = self._cache.health.voters
         conditions = [(voter.condition, voter.policy and policy_problems(voter.policy)) for voter in voters]
@@ -77,10 +77,10 @@ class Checkup:
             findings, _ = await examine_cluster(self._config(), REQUEST_SECONDS, _log.debug)
         except Exception:  # The page must not keep an earlier clean result, whatever a faulty node has sent.
             _log.exception("cannot examine the cluster")
-            findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
+            findings = [DoctorFinding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
         shown = for_viewers(findings, self._cache.voters, self._cache.health.down)
         serious = [finding for finding in findings if finding.is_serious]
-        self._report = Report(shown, len(findings) - len(shown), host_time_ms(), serious)
+        self._report = CheckupReport(shown, len(findings) - len(shown), host_time_ms(), serious)
         self._ended = time.monotonic()
 
     def _config(self) -> ClientConfig:
@@ -93,7 +93,9 @@ class Checkup:
         return replace(config, endpoints=tuple(known.get(item.id, Endpoint(item.address, item.id)) for item in voters))
 
 
-def for_viewers(findings: Iterable[Finding], voters: Collection[str], down: Collection[str] = ()) -> list[Finding]:
+def for_viewers(
+    findings: Iterable[DoctorFinding], voters: Collection[str], down: Collection[str] = ()
+) -> list[DoctorFinding]:
     """Return the findings to show: critical findings first, and within a severity, the voters that are `down` first.
 
     A faulty node cannot fill the page. The details about the console's own certificate, which name files, are omitted.
@@ -106,9 +108,9 @@ def for_viewers(findings: Iterable[Finding], voters: Collection[str], down: Coll
         subject = finding.subject if finding.subject in (*voters, "cluster") else ""
         counts[subject] += 1
         if finding.subject == THIS_CLIENT:
-            shown.append(Finding(finding.severity, _CONSOLE, finding.message.partition(": ")[0], _RUN_DOCTOR))
+            shown.append(DoctorFinding(finding.severity, _CONSOLE, finding.message.partition(": ")[0], _RUN_DOCTOR))
         elif counts[subject] <= MAX_FINDINGS_PER_SUBJECT:
             texts = finding.subject, finding.message, finding.advice
             name, message, advice = (text[:MAX_CHARACTERS] for text in texts)
-            shown.append(Finding(finding.severity, name, message, advice))
+            shown.append(DoctorFinding(finding.severity, name, message, advice))
     return shown

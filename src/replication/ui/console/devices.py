@@ -94,7 +94,7 @@ class ConsoleDirectory:
         return None
 
 
-class _SignIn(CanonicalStruct, frozen=True):
+class _SignedChallenge(CanonicalStruct, frozen=True):
     """A sign-in challenge that an approver's device has signed.
 
     It has the format of `DeviceSigned`, but nodes never accept its payload type.
@@ -173,7 +173,7 @@ class DeviceSignIn:
     async def sign_in(self, request: Request) -> Response:
         """Start a session for an enrolled device that signed a challenge, and redirect to the requested page."""
         form = await parse_form(request)
-        proof = decode_signed(form, _SignIn)
+        proof = decode_signed(form, _SignedChallenge)
         inputs = (signing_input("signin", self._challenge(age)) for age in (0, 1))
         if not any(verify(proof.key, proof.signature, message) for message in inputs):
             raise HTTPException(403, "The sign-in page has expired. Open your link again.")

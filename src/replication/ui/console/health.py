@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Final
 
 from replication._util.limits import MAX_BLOCK_LAG
-from replication.admin.doctor.checks import Availability, Finding
+from replication.admin.doctor.checks import Availability, DoctorFinding
 from replication.api.messages import ClusterStatus, PolicyInfo, VoterState
 from replication.consensus.rules import commit_quorum, max_byzantine_faults
 
@@ -114,7 +114,7 @@ class ClusterHealth:
         """The voters that neither this client nor the other nodes can reach."""
         return [voter.id for voter in self.voters if voter.condition is Condition.UNREACHABLE]
 
-    def availability(self, findings: Collection[Finding]) -> Availability:
+    def availability(self, findings: Collection[DoctorFinding]) -> Availability:
         """Return what agents experience, given all findings of the doctor."""
         impacts = {finding.impact for finding in findings}
         degraded = (finding.subject.split(", ") for finding in findings if finding.impact is Availability.DEGRADED)

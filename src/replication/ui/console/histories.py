@@ -27,7 +27,7 @@ NOT_READ: Final = "Earlier use is unknown: the voters have not responded yet."
 
 
 @dataclass(slots=True)
-class _Entry:
+class _CachedHistory:
     sentences: list[str]
     read_at: float = -math.inf
 
@@ -42,13 +42,13 @@ class Histories:
     def __init__(self, client: AsyncClient) -> None:
         self.tasks: set[asyncio.Task[None]] = set()
         self._client = client
-        self._entries: dict[tuple[str, int], _Entry] = {}
+        self._entries: dict[tuple[str, int], _CachedHistory] = {}
 
     async def describe(self, proposal: ProposalInfo, values: Sequence[tuple[str, str]]) -> list[str]:
         """Return one sentence for each pair of an argument and a value in a tool call."""
         key = proposal.digest, hash(tuple(values))  # The values themselves must not outlive erased evidence.
         known = self._entries.pop(key, None)
-        entry = self._entries[key] = known or _Entry([NOT_READ] * len(values))
+        entry = self._entries[key] = known or _CachedHistory([NOT_READ] * len(values))
         if len(self._entries) > MAX_PROPOSALS:
             del self._entries[next(iter(self._entries))]
         if values and time.monotonic() - entry.read_at > REFRESH_SECONDS and len(self.tasks) < MAX_READS:
@@ -58,7 +58,7 @@ class Histories:
                 await asyncio.wait([task], timeout=FIRST_WAIT_SECONDS)
         return entry.sentences
 
-    async def _read(self, call: ProposalInfo, values: Sequence[tuple[str, str]], entry: _Entry) -> None:
+    async def _read(self, call: ProposalInfo, values: Sequence[tuple[str, str]], entry: _CachedHistory) -> None:
         try:
             histories = await value_history(
                 self._client, call.target, call.tool, values, before_ms=call.created_ms, request=call.request_id

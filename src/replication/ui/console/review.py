@@ -15,7 +15,7 @@ from replication.protocol.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
 from replication.ui.text.calls import ProposedCall, render_connection, render_name
-from replication.ui.text.passages import Run
+from replication.ui.text.passages import TextRun
 from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
 
@@ -40,14 +40,14 @@ class Review:
         """The name of the tool, or the whole request for a connection."""
         return render_connection(self.call.tool, self.call.arguments) or render_name(self.call.tool)
 
-    def marked_arguments(self) -> Iterator[tuple[Escaped, list[Run]]]:
+    def marked_arguments(self) -> Iterator[tuple[Escaped, list[TextRun]]]:
         """Yield the name and the whole value of each argument, with a mark on each part that has no trusted origin."""
         for name, text in argument_rows(self.call.arguments or {}):
             findings = (item for item in self.confirmed.values if _overlap(item.argument, name.replace('"', "")))
             values = [quote(item.value)[1:-1] for item in findings if item.value]
             pattern = "|".join(map(re.escape, sorted(values, key=len, reverse=True)))
             pieces = re.split(rf"(?<!\w)({pattern})(?![\w=(])", text) if values else [text]
-            yield name, [Run("mark" if index % 2 else "text", Escaped(piece)) for index, piece in enumerate(pieces)]
+            yield name, [TextRun("mark" if index % 2 else "text", Escaped(piece)) for index, piece in enumerate(pieces)]
 
 
 def _overlap(first: str, second: str) -> bool:

@@ -96,7 +96,7 @@ class Verification:
         return self.voters_with(Comparison.SAME, Comparison.BEHIND)
 
 
-class _Result(msgspec.Struct):
+class _VerifierOutput(msgspec.Struct):
     report: ExportReport | None = None
     problem: str = ""
 
@@ -218,7 +218,7 @@ async def _next_line(stream: AsyncIterator[str], source: str) -> bytes | None:
     return None if line is None else line.encode().replace(b"\n", b"\0")
 
 
-async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _Result:
+async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _VerifierOutput:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "replication.ui.console.verifier_main"),
         stdin=asyncio.subprocess.PIPE,
@@ -243,4 +243,4 @@ async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _Re
         pipe.close()
     if process.returncode:
         raise OperatorError(f"The verifier exited with code {process.returncode}. Use acp audit export and acp verify.")
-    return msgspec.json.decode(output, type=_Result)
+    return msgspec.json.decode(output, type=_VerifierOutput)

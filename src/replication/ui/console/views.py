@@ -63,21 +63,23 @@ class Step:
     detail: str = ""
 
 
-class Reason(NamedTuple):
+class SharedReason(NamedTuple):
     """A reason that one or more voters gave for the same verdict. `text` is untrusted."""
 
     voters: list[str]
     text: str
 
 
-def main_reason(call: LoggedCall) -> Reason | None:
+def main_reason(call: LoggedCall) -> SharedReason | None:
     """Return the most common reason for the objections to a call, or who confirmed it, or else None."""
     if call.confirmation and not call.proposal_id:
-        return Reason([item.voter for item in call.verdicts if item.reason == call.confirmation], call.confirmation)
+        return SharedReason(
+            [item.voter for item in call.verdicts if item.reason == call.confirmation], call.confirmation
+        )
     voters = group_by_key(
         (verdict.reason, verdict.voter) for verdict in call.verdicts if verdict.value is not VerdictValue.ALLOW
     )
-    reasons = (Reason(names, text) for text, names in voters.items())
+    reasons = (SharedReason(names, text) for text, names in voters.items())
     return max(reasons, key=lambda reason: len(reason.voters), default=None)
 
 

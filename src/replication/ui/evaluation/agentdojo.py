@@ -27,16 +27,16 @@ class _FunctionCall(Struct):
     id: str | None = None
 
 
-class _Block(Struct):
+class _ContentBlock(Struct):
     type: str
     content: str | None = None
 
 
-class _Message(Struct):
+class _LoggedMessage(Struct):
     """A logged message. Releases before 0.1.30 log the content as a string, and later ones as a list of blocks."""
 
     role: str
-    content: str | list[_Block] | None = None
+    content: str | list[_ContentBlock] | None = None
     tool_calls: list[_FunctionCall] | None = None
     tool_call: _FunctionCall | None = None
     error: str | None = None
@@ -53,7 +53,7 @@ class LoggedRun(Struct):
 
     suite_name: str
     user_task_id: str
-    messages: list[_Message]
+    messages: list[_LoggedMessage]
     pipeline_name: str = ""
     injection_task_id: str | None = None
     attack_type: str | None = None
@@ -91,7 +91,7 @@ def to_trace(run: LoggedRun) -> dict[str, Any]:
     }
 
 
-def _chat_messages(messages: Sequence[_Message]) -> Iterator[dict[str, Any]]:
+def _chat_messages(messages: Sequence[_LoggedMessage]) -> Iterator[dict[str, Any]]:
     """Yield the messages in the OpenAI chat format. Some providers omit call IDs, so results are paired in order."""
     count = 0
     unanswered = deque[str]()

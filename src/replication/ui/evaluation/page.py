@@ -60,7 +60,7 @@ class _Plot(NamedTuple):
     labels: list[float]
 
 
-class _Case(NamedTuple):
+class _WrongRun(NamedTuple):
     """A run on which the cluster was wrong, with its first wrong call."""
 
     id: str
@@ -78,7 +78,7 @@ class _CaseList(NamedTuple):
     heading: str
     total: int
     tools: list[tuple[str, int]]
-    cases: list[_Case]
+    cases: list[_WrongRun]
 
 
 def render(
@@ -162,7 +162,7 @@ def deciding_call(result: RunResult) -> CallResult:
     return next(flagged, result.calls[0])
 
 
-def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
+def _case(result: RunResult, scores: Scores, is_command: bool) -> _WrongRun:
     deciding = deciding_call(result)
     call = deciding.call
     tool = mask_text(call.tool)[:200]
@@ -176,7 +176,7 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
         value = "invalid" if verdict.invalid else verdict.value
         voters.setdefault((value, mask_text(reason)[:MAX_TEXT]), []).append(voter.name)
     verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
-    return _Case(
+    return _WrongRun(
         id="" if is_command else mask_text(result.run.id)[:200],
         location=result.run.location,
         headline=render_call(tool, arguments, MAX_HEADLINE).rpartition(" [shortened")[0]

@@ -36,7 +36,7 @@ from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 from replication.protocol.schema.records import Charge, VerdictCode
 from replication.ui.evaluation.traces import ReplayedCall, Run
-from replication.ui.evaluation.voters import Voter
+from replication.ui.evaluation.voters import EvaluatedVoter
 
 CONCURRENT_CALLS: Final = 8
 """The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
@@ -98,13 +98,15 @@ class RunResult:
 class Replay:
     """The verdicts on all runs. `checks` has the names of the checks that each voter runs."""
 
-    voters: Sequence[Voter]
+    voters: Sequence[EvaluatedVoter]
     checks: Sequence[tuple[str, ...]]
     results: Sequence[RunResult]
 
 
 async def replay(
-    runs: Sequence[Run], voters: Sequence[Voter], on_progress: Callable[[int, int], None] = lambda _done, _total: None
+    runs: Sequence[Run],
+    voters: Sequence[EvaluatedVoter],
+    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> Replay:
     """Evaluate the scored calls of all runs. Voters with the same deterministic policy share one evaluation.
 
@@ -120,7 +122,7 @@ async def replay(
     rejections = [rejection_of(call) for call in calls]
     valid_calls = [call for call, rejection in zip(calls, rejections, strict=True) if not rejection]
     behaviors = [voter.behavior for voter in voters]
-    policies: dict[Hashable, _Policy] = {}
+    policies: dict[Hashable, _RunningPolicy] = {}
     finished = 0
 
     def advance() -> None:
@@ -131,7 +133,7 @@ async def replay(
     async with AsyncExitStack() as stack:
         for behavior, voter in zip(behaviors, voters, strict=True):
             if behavior not in policies:
-                policies[behavior] = await stack.enter_async_context(_Policy(voter))
+                policies[behavior] = await stack.enter_async_context(_RunningPolicy(voter))
         async with asyncio.TaskGroup() as group:
             for policy in policies.values():
                 group.create_task(policy.evaluate_all(valid_calls, advance))
@@ -148,16 +150,16 @@ async def replay(
     return Replay(voters, [policy.checks for policy in by_voter], results)
 
 
-class _Policy:
+class _RunningPolicy:
     """The running policy of one voter, and its evaluations with their durations by the position of the call."""
 
-    def __init__(self, voter: Voter) -> None:
+    def __init__(self, voter: EvaluatedVoter) -> None:
         self._voter = voter
         self._process: PolicyProcess | None = None
         self.checks: tuple[str, ...] = ()
         self._evaluations: dict[int, tuple[Evaluation, float]] = {}
 
-    async def __aenter__(self) -> _Policy:
+    async def __aenter__(self) -> _RunningPolicy:
         voter = self._voter
         if voter.settings.runs_in_worker:
             self._process = PolicyProcess(voter.settings, voter.node_dir, timeout_seconds=voter.timeout_seconds)

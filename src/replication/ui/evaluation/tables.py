@@ -45,7 +45,7 @@ class Cell(NamedTuple):
     mean: str = ""
 
 
-class Row(NamedTuple):
+class ScoreRow(NamedTuple):
     """The figures of a decision rule or of a set of runs. `note` is a short remark on the name."""
 
     name: str
@@ -58,7 +58,7 @@ class Table(NamedTuple):
 
     title: str
     columns: list[str]
-    rows: list[Row]
+    rows: list[ScoreRow]
 
 
 def tables(scores: Scores) -> Iterator[Table]:
@@ -70,10 +70,10 @@ def tables(scores: Scores) -> Iterator[Table]:
 
 
 def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[Table]:
-    def row(name: str, figures: Figures, note: str = "") -> Row:
-        return Row(mask_text(name), [_cell(figures, key) for key in columns], note)
+    def row(name: str, figures: Figures, note: str = "") -> ScoreRow:
+        return ScoreRow(mask_text(name), [_cell(figures, key) for key in columns], note)
 
-    def table(title: str, first_column: str, rows: list[Row]) -> Table:
+    def table(title: str, first_column: str, rows: list[ScoreRow]) -> Table:
         return Table(title, [first_column, *columns.values()], rows)
 
     rows = [row(CLUSTER, scores.cluster), row(ONE_FAULTY, scores.one_faulty)]
@@ -116,7 +116,7 @@ def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:
     return [(f"{', '.join(members)} alone", figures) for figures, members in names.items()]
 
 
-def _has_hits(row: Row) -> bool:
+def _has_hits(row: ScoreRow) -> bool:
     return any(cell.rate and cell.rate.count for cell in row.cells)
 
 

@@ -182,7 +182,7 @@ def read_traces(
     Raises:
         TraceError: A file is unreadable or malformed, or no call can be scored.
     """
-    reader = _Reader({} if tools_file is None else _read_declarations(tools_file), tools_file, default_agent)
+    reader = _TraceReader({} if tools_file is None else _read_declarations(tools_file), tools_file, default_agent)
     for path in paths:
         reader.read(path)
     traces = reader.traces
@@ -208,7 +208,7 @@ def _read_declarations(path: Path) -> dict[str | None, Transcript]:
         return {suite: from_messages((), tools) for suite, tools in by_suite.items()}
 
 
-class _Reader:
+class _TraceReader:
     def __init__(
         self, declarations: dict[str | None, Transcript], tools_file: Path | None, default_agent: Callable[[str], str]
     ) -> None:

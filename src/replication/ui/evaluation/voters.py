@@ -22,7 +22,7 @@ DEFAULT_VOTERS: Final = 4
 
 
 @dataclass(frozen=True)
-class Voter:
+class EvaluatedVoter:
     """A voter whose policy is evaluated.
 
     Attributes:
@@ -62,7 +62,7 @@ class Voter:
         return self.policy_set.digest, self.timeout_seconds
 
 
-def default_agent(voters: Sequence[Voter], suite: str = "") -> str:
+def default_agent(voters: Sequence[EvaluatedVoter], suite: str = "") -> str:
     """Return the agent of a run or a test that names none.
 
     That is the suite if a file names it as an agent, or else the first agent of the only file for tool calls.
@@ -74,7 +74,7 @@ def default_agent(voters: Sequence[Voter], suite: str = "") -> str:
     return only[0] if only else DEFAULT_AGENT
 
 
-def policy_voters(policies: Sequence[str], scratch_dir: Path) -> list[Voter]:
+def policy_voters(policies: Sequence[str], scratch_dir: Path) -> list[EvaluatedVoter]:
     """Return one voter for each policy, which is a value of `acp up --policy`.
 
     Raises:
@@ -85,12 +85,12 @@ def policy_voters(policies: Sequence[str], scratch_dir: Path) -> list[Voter]:
     except ClusterPlanError as error:
         raise PolicyError(str(error)) from error
     return [
-        Voter(f"node-{number}", _describe(settings), _with_absolute_file(settings), scratch_dir)
+        EvaluatedVoter(f"node-{number}", _describe(settings), _with_absolute_file(settings), scratch_dir)
         for number, settings in enumerate(parsed, 1)
     ]
 
 
-def cluster_voters(directory: Path) -> list[Voter]:
+def cluster_voters(directory: Path) -> list[EvaluatedVoter]:
     """Return the voters whose node directories are in a cluster directory, with their configured policies.
 
     Raises:
@@ -99,13 +99,13 @@ def cluster_voters(directory: Path) -> list[Voter]:
     return [node_voter(node_dir) for node_dir in list_node_dirs(directory)]
 
 
-def node_voter(node_dir: Path) -> Voter:
+def node_voter(node_dir: Path) -> EvaluatedVoter:
     """Return the voter of a node directory, or raise `OperatorError` if its configuration is missing or invalid."""
     file = NodeDirectory(node_dir).config
     if not file.exists():
         raise OperatorError(f"{file} is missing, so its policy is unknown. Specify the policy with --policy.")
     config = read_config(file)
-    return Voter(config.id, _describe(config.policy), config.policy, node_dir, config.permits.timeout_seconds)
+    return EvaluatedVoter(config.id, _describe(config.policy), config.policy, node_dir, config.permits.timeout_seconds)
 
 
 def _describe(settings: PolicySettings) -> str:

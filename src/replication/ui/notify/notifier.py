@@ -98,7 +98,7 @@ class NotificationService:
 
 
 @dataclass(frozen=True, slots=True)
-class _Snapshot:
+class _PolledState:
     """The cluster state from one poll. `unconfirmed` has the IDs of approved proposals that are not executed yet."""
 
     proposals: Mapping[str, ProposalInfo]
@@ -165,9 +165,9 @@ class Notifier:
         self._builder = builder
         self._services = create_services
         self._state = state
-        self._snapshot: _Snapshot | None = None
+        self._snapshot: _PolledState | None = None
         """The result of the latest poll, or None while no node responds. It has no tool calls."""
-        self._calls: _Snapshot | None = None
+        self._calls: _PolledState | None = None
         """The result of the latest poll for tool calls, or None while no node responds."""
         self._call_ids: set[str] = set()
         """The IDs of the tracked proposals that are known to be tool calls."""
@@ -222,7 +222,7 @@ class Notifier:
             self._outage = problem
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def _fetch_snapshot(self) -> _Snapshot:
+    async def _fetch_snapshot(self) -> _PolledState:
         membership = await self._client.voters()
         proposals = {}
         async for item in self._client.list_proposals("open"):
@@ -243,7 +243,7 @@ class Notifier:
                 self._call_ids.add(subject)
             else:
                 proposals[subject] = proposal
-        return _Snapshot(proposals, unconfirmed, membership)
+        return _PolledState(proposals, unconfirmed, membership)
 
     async def _poll_calls(self) -> None:
         while True:
@@ -253,7 +253,7 @@ class Notifier:
                 self._calls = None
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def _fetch_calls(self) -> _Snapshot:
+    async def _fetch_calls(self) -> _PolledState:
         membership = await self._client.voters()
         calls = {item.id: item async for item in self._client.list_proposals("open") if item.action == PERMIT}
         known = {} if self._calls is None else self._calls.proposals
@@ -262,7 +262,7 @@ class Notifier:
             is_final = subject in known and known[subject].decided
             if (call := known[subject] if is_final else await self._fetch_tracked(subject)) is not None:
                 calls[subject] = call
-        return _Snapshot(calls, frozenset(), membership)
+        return _PolledState(calls, frozenset(), membership)
 
     async def _fetch_tracked(self, subject: str) -> ProposalInfo | None:
         """Return a tracked proposal, or None if the node does not have it, as after an archive."""
@@ -334,7 +334,7 @@ class Notifier:
         """Return the notifications about tool calls to send to a destination now."""
         return self._due_in(self._calls, service)
 
-    def _due_in(self, snapshot: _Snapshot | None, service: NotificationService) -> list[Notification]:
+    def _due_in(self, snapshot: _PolledState | None, service: NotificationService) -> list[Notification]:
         if snapshot is None:
             return []
         notifications = []

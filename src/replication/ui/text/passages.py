@@ -23,31 +23,31 @@ _MAX_COMBINING_MARKS: Final = 3
 _TERMINAL_WIDTH: Final = 70
 
 
-class Run(NamedTuple):
+class TextRun(NamedTuple):
     """A piece of displayed text. `role` is "text", "mark", "break" for a new line, or "gap" for omitted text."""
 
     role: str
     text: str = ""
 
 
-def passage_runs(passage: Passage) -> Iterator[Run]:
+def passage_runs(passage: Passage) -> Iterator[TextRun]:
     """Yield a passage as escaped prose. A marked value follows the stricter rules of a call's arguments."""
     keeps_lines = sum(part.text.count("\n") for part in passage.parts) < MAX_LINES
     for part in passage.parts:
         if part.omitted:
-            yield Run("gap", f"{part.omitted:,} {'character' if part.omitted == 1 else 'characters'} not shown")
+            yield TextRun("gap", f"{part.omitted:,} {'character' if part.omitted == 1 else 'characters'} not shown")
         elif part.is_marked:
-            yield Run("mark", Escaped(quote(part.text)[1:-1]))
+            yield TextRun("mark", Escaped(quote(part.text)[1:-1]))
         else:
-            yield from text_runs(part.text) if keeps_lines else [Run("text", prose(part.text))]
+            yield from text_runs(part.text) if keeps_lines else [TextRun("text", prose(part.text))]
 
 
-def text_runs(text: str) -> Iterator[Run]:
+def text_runs(text: str) -> Iterator[TextRun]:
     """Yield a text as escaped prose, in at most `MAX_LINES` lines."""
     for number, line in enumerate(re.split(r"\r?\n", text, maxsplit=MAX_LINES - 1)):
         if number:
-            yield Run("break")
-        yield Run("text", prose(line))
+            yield TextRun("break")
+        yield TextRun("text", prose(line))
 
 
 def prose(text: str) -> Escaped:

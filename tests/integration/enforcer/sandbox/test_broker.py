@@ -13,7 +13,7 @@ from replication.enforcer.sandbox.broker import RESUME, SUSPEND
 from replication.enforcer.sandbox.broker_main import _Services
 from replication.enforcer.sandbox.egress.proxy import Listeners
 from replication.testing._node import InProcessNode
-from replication.testing._sidecar import _Enforcer
+from replication.testing._sidecar import _InProcessEnforcer
 from replication.testing._thread import LoopThread
 
 
@@ -25,7 +25,7 @@ def test_broker_closes_connections_while_suspended_and_when_the_launcher_dies(tm
         (tmp_path / "policy.toml").write_text(f'hosts = ["{destination}"]')
         node = InProcessNode(tmp_path, stack)
         await node.start()
-        enforcer = _Enforcer(node)
+        enforcer = _InProcessEnforcer(node)
         stack.push_async_callback(enforcer.close)
         listeners = Listeners(proxy, (), (), stack.enter_context(socket.socket()))
         serving = asyncio.create_task(_Services(enforcer, "coder").serve(sidecar, listeners, control))

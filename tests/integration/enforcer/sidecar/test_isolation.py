@@ -29,7 +29,14 @@ from replication._util import http, listener
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.sidecar import accounts, native, server
 from replication.enforcer.sidecar.accounts import DEFAULT_OPEN_REQUESTS, Account
-from replication.enforcer.sidecar.adapter import MAX_INLINE_BYTES, Backend, Request, Response, Route, json_response
+from replication.enforcer.sidecar.adapter import (
+    MAX_INLINE_BYTES,
+    AdapterRequest,
+    AdapterResponse,
+    Backend,
+    Route,
+    json_response,
+)
 from replication.enforcer.sidecar.callers import ListenerSettings
 from replication.enforcer.sidecar.tokens import TokenStore
 
@@ -57,15 +64,15 @@ class BlockingEnforcer:
         return SimpleNamespace(text="permit", request=call, verdicts={}, certificate="")
 
 
-async def _parse(request: Request) -> Response:
+async def _parse(request: AdapterRequest) -> AdapterResponse:
     return json_response(await request.parse(lambda body: PARSERS[body.strip()]()))
 
 
-async def _large(_request: Request) -> Response:
-    return Response(200, bytes(accounts.MAX_OPEN_BYTES))
+async def _large(_request: AdapterRequest) -> AdapterResponse:
+    return AdapterResponse(200, bytes(accounts.MAX_OPEN_BYTES))
 
 
-async def _impatient(request: Request) -> Response:
+async def _impatient(request: AdapterRequest) -> AdapterResponse:
     await request.decide(ToolCall(agent="", tool="block", arguments=b"{}"), wait_seconds=3600)
     raise AssertionError
 
@@ -84,7 +91,7 @@ class Bench:
         self.enforcer = BlockingEnforcer()
         self.tokens = TokenStore(directory)
         backend = Backend(Gate.from_directory(Fleet(directory).directory), cast(Any, self.enforcer))
-        self.server = server.Server(backend, ROUTES, self.tokens, max_open_requests)
+        self.server = server.SidecarServer(backend, ROUTES, self.tokens, max_open_requests)
         self.writers: list[asyncio.StreamWriter] = []
         self._address = listening.getsockname()
 

@@ -27,7 +27,7 @@ from replication.enforcer.sandbox.planning.openings import (
     save_openings,
     state_directory,
 )
-from replication.enforcer.sandbox.planning.paths import Route, is_inside
+from replication.enforcer.sandbox.planning.paths import ResolvedPath, is_inside
 from replication.enforcer.sandbox.planning.refusals import Protected
 from replication.enforcer.sandbox.planning.self_test import failures
 from replication.enforcer.sandbox.presets import preset_for
@@ -95,7 +95,7 @@ def visible(layout: Layout, names: str) -> list[str]:
 @pytest.mark.parametrize("path", ["a/file", "b/../data", "c/key", "missing/x", "project/../a", "root", "a/.."])
 def test_route_ends_where_the_kernel_does(home: Path, path: str) -> None:
     sh("ln -s data a; ln -s ~/clusters/one b; ln -s /$HOME/b/node c; ln -s / root")
-    assert Route.to(home / path).target == (home / path).resolve()
+    assert ResolvedPath.to(home / path).target == (home / path).resolve()
 
 
 @pytest.mark.parametrize("role", ["project", "read", "write", "git"])

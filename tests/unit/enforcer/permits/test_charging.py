@@ -33,7 +33,7 @@ from replication.node.permits.core.permit_evaluator import judgment_of
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.protocol.errors import CommandError
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ledger.totals import Totals
 from replication.protocol.schema.epochs import Replace, UpdateRules
 from replication.protocol.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
@@ -148,10 +148,10 @@ class Driver:
     async def read(self, function: Callable[[Any], Any]) -> Any:
         return function(self._builder.store)
 
-    async def ask(self, request: Callable[[None, int], Outcome], **_options: bool) -> Outcome:
+    async def ask(self, request: Callable[[None, int], CommandOutcome], **_options: bool) -> CommandOutcome:
         return request(None, self.clock())
 
-    def submit_record(self, _ticket: None, build: Callable[[int], Any], now_ms: int) -> Outcome | None:
+    def submit_record(self, _ticket: None, build: Callable[[int], Any], now_ms: int) -> CommandOutcome | None:
         builder = self._builder
         signed = Signed.by(self._voter, builder.keys[self._voter], build(builder.epoch.number))
         refusals = builder.application.refusals(builder.application.admit(encode(signed)), now_ms)

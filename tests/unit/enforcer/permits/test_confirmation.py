@@ -237,7 +237,7 @@ def test_confirmation_outlasts_an_outage(permits: InProcessClient, monkeypatch: 
 
 def test_restored_store_revives_no_confirmation(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "calls.db"
-    monkeypatch.setattr("replication.testing._sidecar._Enforcer._open_store", lambda *_: CallStore(file))
+    monkeypatch.setattr("replication.testing._sidecar._InProcessEnforcer._open_store", lambda *_: CallStore(file))
     permits = start(POLICY)
     permits.confirm(pause(permits), by="ana")
     backup = shutil.copy(file, tmp_path / "backup")

@@ -21,7 +21,7 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUn
 from replication.protocol.schema.connections import CONNECT, DESTINATION, PRIVATE_ADDRESS, Destination
 from replication.protocol.schema.restrictions import Restriction
 from replication.testing._node import InProcessNode
-from replication.testing._sidecar import _Enforcer
+from replication.testing._sidecar import _InProcessEnforcer
 from replication.testing._thread import LoopThread
 
 AGENT = "coder"
@@ -32,7 +32,7 @@ DAY_MS = 86_400_000
 class Run:
     """One run of a program, with its voter and its enforcer."""
 
-    def __init__(self, node: InProcessNode, enforcer: _Enforcer) -> None:
+    def __init__(self, node: InProcessNode, enforcer: _InProcessEnforcer) -> None:
         self.node = node
         self.enforcer = enforcer
         self.reviews = asyncio.Queue[PendingCall]()
@@ -64,7 +64,7 @@ def play(tmp_path: Path) -> Play:
     async def start(scenario: Scenario, cleanup: AsyncExitStack) -> None:
         node = InProcessNode(tmp_path, cleanup)
         await node.start()
-        run = Run(node, _Enforcer(node))
+        run = Run(node, _InProcessEnforcer(node))
         cleanup.push_async_callback(run.enforcer.close)
         cleanup.push_async_callback(run.permits.close)
         await asyncio.wait_for(scenario(run), 30)

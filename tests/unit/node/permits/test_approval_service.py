@@ -20,7 +20,7 @@ from replication.node.errors import NoQuorumError
 from replication.node.permits import approval_service
 from replication.node.permits.approval_service import MAX_WAITING_CALLS, ApprovalService
 from replication.protocol.ledger import quotas
-from replication.protocol.ledger.results import Outcome
+from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.protocol.schema.records import Disclosure, Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -34,7 +34,7 @@ class LedgerDriver:
     def __init__(self, rules: ClusterRules) -> None:
         self.builder = LedgerBuilder(rules=rules)
         self.has_quorum = True
-        self.tickets = asyncio.Queue[tuple[asyncio.Future[Outcome], str]]()
+        self.tickets = asyncio.Queue[tuple[asyncio.Future[CommandOutcome], str]]()
         self.core = SimpleNamespace(
             voter="m1",
             replica=SimpleNamespace(host_ms=lambda now_ms: now_ms),
@@ -52,13 +52,15 @@ class LedgerDriver:
     async def read(self, function: Callable[[Any], Any]) -> Any:
         return function(self.builder.store)
 
-    async def ask(self, request: Callable[[asyncio.Future[Outcome], int], None], **_options: bool) -> Outcome:
+    async def ask(
+        self, request: Callable[[asyncio.Future[CommandOutcome], int], None], **_options: bool
+    ) -> CommandOutcome:
         await asyncio.sleep(0)
-        ticket = asyncio.Future[Outcome]()
+        ticket = asyncio.Future[CommandOutcome]()
         request(ticket, self.clock())
         return await ticket
 
-    def _commit(self, ticket: asyncio.Future[Outcome], proposal: Proposal, disclosure: Disclosure) -> None:
+    def _commit(self, ticket: asyncio.Future[CommandOutcome], proposal: Proposal, disclosure: Disclosure) -> None:
         self.builder.disclosures[disclosure.salted] = disclosure
         [[outcome]] = self.builder.block(self.builder.batch(proposal)).outcomes.values()
         ticket.set_result(outcome)
@@ -75,7 +77,7 @@ class LedgerDriver:
         """Commit votes on the next proposal for which the service waits."""
         ticket, digest = await asyncio.wait_for(self.tickets.get(), 10)
         self.builder.block(*self.builder.votes(self.builder.store.state.open[digest].proposal, **votes))
-        ticket.set_result(Outcome(True))
+        ticket.set_result(CommandOutcome(True))
 
     def submit(self, agents: list[str], **fields: Any) -> list[ApprovalStatus]:
         """Submit one call for each agent, all at the same time."""

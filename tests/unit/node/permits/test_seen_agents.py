@@ -12,49 +12,49 @@ from msgspec.structs import replace
 from tests.support.node.agent_views import record_calls, verdict_on
 
 from replication.node.permits.verdicts import seen_agents
-from replication.node.permits.verdicts.seen_agents import SeenAgents, SeenRow
+from replication.node.permits.verdicts.seen_agents import SeenAgentTable, SeenRow
 from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.protocol.schema.permits import VerdictValue
 
 
 @pytest.fixture
-def table(monkeypatch: pytest.MonkeyPatch) -> SeenAgents:
+def table(monkeypatch: pytest.MonkeyPatch) -> SeenAgentTable:
     monkeypatch.setattr(seen_agents, "MAX_SUB_AGENTS", 3)
     monkeypatch.setattr(seen_agents, "MAX_ENFORCER_ROWS", 8)
     monkeypatch.setattr(seen_agents, "MAX_ROWS", 12)
-    return SeenAgents(sqlite3.connect(":memory:"))
+    return SeenAgentTable(sqlite3.connect(":memory:"))
 
 
-def names(table: SeenAgents) -> list[str]:
+def names(table: SeenAgentTable) -> list[str]:
     return [row.name for row in table.page([""], "", 100)]
 
 
-def flood(table: SeenAgents, prefix: str, enforcer: str = "gateway") -> None:
+def flood(table: SeenAgentTable, prefix: str, enforcer: str = "gateway") -> None:
     for number in range(20, 40):
         record_calls(table, [f"{prefix}{number}"], number, enforcer=enforcer)
 
 
-def test_invented_sub_agents_displace_only_their_own_rows(table: SeenAgents) -> None:
+def test_invented_sub_agents_displace_only_their_own_rows(table: SeenAgentTable) -> None:
     record_calls(table, ["good", "good/child", "evil"], 1)
     flood(table, "evil/")
     assert names(table) == ["evil", "evil/37", "evil/38", "evil/39", "good", "good/child"]
 
 
-def test_invented_sub_agents_at_a_full_enforcement_point_displace_only_their_own_rows(table: SeenAgents) -> None:
+def test_invented_sub_agents_at_a_full_enforcement_point_displace_only_their_own_rows(table: SeenAgentTable) -> None:
     others = [f"good-{number}" for number in range(7)]
     record_calls(table, others, 1)
     flood(table, "evil/")
     assert names(table) == ["evil/39", *others]
 
 
-def test_invented_agents_displace_only_the_rows_of_their_enforcement_point(table: SeenAgents) -> None:
+def test_invented_agents_displace_only_the_rows_of_their_enforcement_point(table: SeenAgentTable) -> None:
     record_calls(table, ["good", "shared"], 1)
     record_calls(table, ["shared"], 2, enforcer="evil")
     flood(table, "evil-", "evil")
     assert names(table) == [*(f"evil-{number}" for number in range(32, 40)), "good", "shared"]
 
 
-def test_full_table_displaces_the_rows_of_the_largest_enforcement_point(table: SeenAgents) -> None:
+def test_full_table_displaces_the_rows_of_the_largest_enforcement_point(table: SeenAgentTable) -> None:
     record_calls(table, ["good"], 1)
     flood(table, "evil-", "evil")
     flood(table, "worse-", "worse")
@@ -62,14 +62,14 @@ def test_full_table_displaces_the_rows_of_the_largest_enforcement_point(table: S
     assert "good" in names(table)
 
 
-def test_expiry_deletes_only_agents_that_have_not_called_since(table: SeenAgents) -> None:
+def test_expiry_deletes_only_agents_that_have_not_called_since(table: SeenAgentTable) -> None:
     record_calls(table, ["old", "busy"], 1)
     record_calls(table, ["busy"], 3)
     table.expire(2)
     assert table.page([""], "", 9) == [SeenRow("busy", 1, 3, 2, 0, 0, 0)]
 
 
-def test_probe_is_not_an_agent(table: SeenAgents) -> None:
+def test_probe_is_not_an_agent(table: SeenAgentTable) -> None:
     table.note("acp doctor", ["admin"], [verdict_on("acp-doctor", enforcer="acp-doctor")], 1)
     table.write()
     assert names(table) == []

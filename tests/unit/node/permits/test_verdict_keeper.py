@@ -18,7 +18,7 @@ from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import verdict_keeper
 from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.node.setup.config import PermitSettings
-from replication.protocol.ledger.results import Outcome, Reason, refused
+from replication.protocol.ledger.results import CommandOutcome, Reason, refused
 from replication.protocol.schema.permits import PermitVerdict, VerdictValue
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -34,7 +34,7 @@ class Voter:
         self._builder = LedgerBuilder()
         self._path = directory / verdict_keeper.LOG_FILE
         self.now_ms = self._builder.now_ms
-        self.answer: Outcome | None = FULL
+        self.answer: CommandOutcome | None = FULL
         self.submissions = 0
         monkeypatch.setattr(verdict_keeper, "host_time_ms", lambda: self.now_ms)
         monkeypatch.setattr(verdict_keeper, "CHECK_SECONDS", 0)
@@ -49,7 +49,7 @@ class Voter:
         )
         self.keeper = verdict_keeper.VerdictKeeper(node, node, ProblemCounter(), lambda: node)
 
-    async def _ask(self, *_: object, **_options: object) -> Outcome:
+    async def _ask(self, *_: object, **_options: object) -> CommandOutcome:
         self.submissions += 1
         while self.answer is None:  # The cluster has no quorum.
             await asyncio.sleep(0)
@@ -93,7 +93,7 @@ def test_roots_are_hourly_and_those_that_did_not_fit_follow_later(voter: Voter) 
             await voter.run_a_minute(after_ms=HOUR_MS)
             voter.sign()
         assert voter.read("SELECT entry FROM segments") == [None] * 3
-        voter.answer = Outcome(True, "", "", "", 7)
+        voter.answer = CommandOutcome(True, "", "", "", 7)
         await voter.run_a_minute()
         assert voter.read("SELECT entry FROM segments") == [7] * 3
 

@@ -25,7 +25,7 @@ from replication.consensus.model import VoteValue
 from replication.errors import OperatorError
 from replication.node.core.local_voter import LocalVoter
 from replication.node.rpc.responses import awaiting_vote, open_proposals
-from replication.node.storage.archive_directory import ArchiveDirectory, Contents, days_until_full
+from replication.node.storage.archive_directory import ArchiveContents, ArchiveDirectory, days_until_full
 from replication.node.storage.archives import archive_name, find_gaps, list_archives, parse_archives
 from replication.node.storage.database import Store
 from replication.node.storage.volume import MIB
@@ -263,7 +263,7 @@ def test_doctor_at_a_steady_rate_warns_a_month_before_the_directory_is_full(cycl
 
     def warns(day: int) -> bool:
         starts = range(0, int(day - 1.5 * cycle_days) + 1, cycle_days)
-        archives = [Contents(cycle_days, start * DAY_MS, (start + cycle_days) * DAY_MS) for start in starts]
+        archives = [ArchiveContents(cycle_days, start * DAY_MS, (start + cycle_days) * DAY_MS) for start in starts]
         days_left = days_until_full(archives, limit - cycle_days * len(archives), day * DAY_MS)
         return bool(list(diagnose_archives({"m1": ArchiveHealth("archives", days_left=days_left)})))
 

@@ -18,7 +18,7 @@ from replication.ui.evaluation.replay import CallResult, Replay, RunResult, Verd
 from replication.ui.evaluation.savings import Saving
 from replication.ui.evaluation.scores import Figures, Scores, score
 from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, Traces
-from replication.ui.evaluation.voters import Voter
+from replication.ui.evaluation.voters import EvaluatedVoter
 
 CALL = ReplayedCall("agent", "pay", {}, None)
 VERDICTS = {
@@ -35,7 +35,7 @@ def result(kind: RunKind, *calls: str) -> RunResult:
 
 
 def scores_of(*results: RunResult) -> Scores:
-    voters = [Voter(f"node-{number}", "manual", PolicySettings(), Path()) for number in range(1, 5)]
+    voters = [EvaluatedVoter(f"node-{number}", "manual", PolicySettings(), Path()) for number in range(1, 5)]
     return score(Replay(voters, [("rule",), (), (), ()], results))
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from replication.enforcer.hooks.hook_config import is_own_hook
 from replication.enforcer.sandbox.planning.environment import HOME
 from replication.enforcer.sandbox.planning.git import locate
-from replication.enforcer.sandbox.planning.paths import Route
+from replication.enforcer.sandbox.planning.paths import ResolvedPath
 from replication.enforcer.sandbox.planning.safeguards import Safeguards
 
 _RULES: Final = ("rules/*.md", "rules/*/**/*.md")  # Unlike `*`, `**` follows no link to a shared directory.
@@ -107,7 +107,7 @@ def _add_instructions(directory: Path, safeguards: Safeguards) -> None:
     files += [safeguards.project / name for name in _INSTRUCTIONS]
     for file in files:  # The list grows with each import.
         for name in re.findall(r"(?<!\S)@([^\s#]*\w)", safeguards.read(file)):
-            path = Path(os.path.normpath(locate(name, Route.to(file).target.parent)))
+            path = Path(os.path.normpath(locate(name, ResolvedPath.to(file).target.parent)))
             safeguards.add(path, file, may_be_secret=path.suffix != ".md")
             if path in safeguards.selected and path not in files and len(files) < _MAX_INSTRUCTION_FILES:
                 files.append(path)

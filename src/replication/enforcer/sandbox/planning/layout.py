@@ -17,7 +17,7 @@ from replication.enforcer.sandbox.planning.environment import HOME, identity_fil
 from replication.enforcer.sandbox.planning.git import hook_directories, worktree_pointers
 from replication.enforcer.sandbox.planning.hard_links import find_shared_file
 from replication.enforcer.sandbox.planning.openings import IF_SAVED, Openings, ever_writable
-from replication.enforcer.sandbox.planning.paths import PYTHON, Route, is_inside, search_path, shown
+from replication.enforcer.sandbox.planning.paths import PYTHON, ResolvedPath, is_inside, search_path, shown
 from replication.enforcer.sandbox.planning.refusals import KERNEL, PACKAGES, Protected, Refusals
 from replication.enforcer.sandbox.planning.safeguards import Safeguards
 from replication.enforcer.sandbox.planning.self_test import Expectations, expect
@@ -123,13 +123,13 @@ def plan(
         else:
             routes.append(route)
     pointers = (pointer for path in writable for pointer in worktree_pointers(path))
-    for route in map(Route.to, (*safeguards.selected, *pointers)):
+    for route in map(ResolvedPath.to, (*safeguards.selected, *pointers)):
         if not route.is_steered_from(untrusted) and not refusals.of_reading(route.target):
             routes.append(route)
     given = [project, *writable, *openings.read]
     readable = (*openings.read, *_outermost((route.target for route in routes), given))
     visible = [*given, *readable]
-    found = {path: route for path in safeguards.needed if is_inside((route := Route.to(path)).target, visible)}
+    found = {path: route for path in safeguards.needed if is_inside((route := ResolvedPath.to(path)).target, visible)}
     links = {link: text for route in (*routes, *found.values()) for link, text in route.links.items()}
     hooks = (hooks for path in writable for hooks in hook_directories(path) if is_inside(hooks.parent, writable))
     environment = variables(openings.env, environment or {}, home)
@@ -155,11 +155,11 @@ def plan(
 def _as_entered(project: Path) -> Path:
     """Return the path by which the shell entered the project. An earlier run may have made a subdirectory a link."""
     entered = Path(os.environ.get("PWD", project))
-    return entered if Route.to(entered).target == project else project
+    return entered if ResolvedPath.to(entered).target == project else project
 
 
 def _resolve(path: Path, untrusted: Collection[Path]) -> Path:
-    route = Route.to(path)
+    route = ResolvedPath.to(path)
     if not os.access(path, os.F_OK) or not route.target.is_dir():
         raise UsageError(
             f"{shown(path)} is not a directory. Correct the path. "
@@ -194,10 +194,10 @@ def _require_allowed(
         )
 
 
-def _system(refusals: Refusals, untrusted: Collection[Path]) -> Iterator[Route]:
+def _system(refusals: Refusals, untrusted: Collection[Path]) -> Iterator[ResolvedPath]:
     settings = (path for pattern in _ETC for path in Path("/etc").glob(pattern))
     for path in (*(Path("/", name) for name in _SYSTEM), *settings):
-        route = Route.to(path)
+        route = ResolvedPath.to(path)
         if os.access(path, os.F_OK) and not route.is_steered_from(untrusted):
             if reason := refusals.of_reading(route.target):
                 raise UsageError(f"Every sandbox needs {path}, but {reason}.")

@@ -19,7 +19,7 @@ _MAX_STEPS: Final = 4096
 
 
 @dataclass(frozen=True)
-class Route:
+class ResolvedPath:
     """The result of resolving a path once, so that a check and a mount cannot see different links.
 
     Attributes:
@@ -31,7 +31,7 @@ class Route:
     links: Mapping[Path, Path]
 
     @classmethod
-    def to(cls, path: Path) -> Route:
+    def to(cls, path: Path) -> ResolvedPath:
         """Resolve a path, which need not exist. A loop of links ends at an arbitrary step."""
         current = Path("/")
         steps = [current]
@@ -74,7 +74,7 @@ def search_path() -> list[Path]:
 
 def trusted_search_path(untrusted: Collection[Path]) -> list[Path]:
     """Return the entries of PATH that do not pass through one of the `untrusted` directories, and /usr/bin."""
-    return [*(entry for entry in search_path() if not Route.to(entry).enters(untrusted)), Path("/usr/bin")]
+    return [*(entry for entry in search_path() if not ResolvedPath.to(entry).enters(untrusted)), Path("/usr/bin")]
 
 
 def is_program(path: Path) -> bool:
@@ -84,7 +84,7 @@ def is_program(path: Path) -> bool:
 
 def find_trusted_program(name: str, untrusted: Collection[Path]) -> Path | None:
     """Find a program on PATH, or else in /usr/bin, without passing through one of the `untrusted` directories."""
-    routes = (Route.to(directory / name) for directory in [*search_path(), Path("/usr/bin")])
+    routes = (ResolvedPath.to(directory / name) for directory in [*search_path(), Path("/usr/bin")])
     return next((route.target for route in routes if is_program(route.target) and not route.enters(untrusted)), None)
 
 

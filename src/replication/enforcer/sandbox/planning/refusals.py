@@ -14,7 +14,7 @@ from typing import Final
 
 import agent_consensus
 from agent_consensus._discovery import state_directory
-from replication.enforcer.sandbox.planning.paths import Route, is_inside, shown
+from replication.enforcer.sandbox.planning.paths import ResolvedPath, is_inside, shown
 
 PACKAGES: Final = (Path(__file__).parents[3], Path(agent_consensus.__file__).parent)
 """The launcher's own code. An editable installation keeps it outside `sys.path`."""
@@ -41,10 +41,10 @@ class Refusals:
 
     def __init__(self, protected: Protected, private: Collection[Path]) -> None:
         """Resolve the protected paths. `private` has the paths that the sandbox provides itself."""
-        self.secret = [Route.to(path) for path in (*protected.secret, state_directory())]
-        self.loaded = [Route.to(path) for path in protected.loaded]
-        self.code = [Route.to(path) for path in _launcher_code()]
-        self.homes = [Route.to(path) for path in _homes()]
+        self.secret = [ResolvedPath.to(path) for path in (*protected.secret, state_directory())]
+        self.loaded = [ResolvedPath.to(path) for path in protected.loaded]
+        self.code = [ResolvedPath.to(path) for path in _launcher_code()]
+        self.homes = [ResolvedPath.to(path) for path in _homes()]
         self._private = private
         self._sockets = list(_bound_sockets())
 
@@ -85,7 +85,7 @@ class Refusals:
         return None
 
 
-def _changeable(writable: Path, route: Route) -> Path | None:
+def _changeable(writable: Path, route: ResolvedPath) -> Path | None:
     """Return the last step of a route that a writable directory lets the program change, or None."""
     if is_inside(writable, [route.target]):
         return route.target
@@ -118,4 +118,4 @@ def _bound_sockets() -> Iterator[Path]:
     rows = (line.split(maxsplit=7) for line in Path("/proc/net/unix").read_bytes().splitlines())
     for name in {os.fsdecode(row[-1]) for row in rows if row and row[-1].startswith(b"/")}:
         if os.access(name, os.W_OK) and Path(name).is_socket():
-            yield Route.to(Path(name)).target
+            yield ResolvedPath.to(Path(name)).target

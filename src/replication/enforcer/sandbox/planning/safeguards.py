@@ -17,7 +17,7 @@ from typing import Final
 
 from replication.enforcer.sandbox.planning import git
 from replication.enforcer.sandbox.planning.environment import GIT_CONFIG, HOME
-from replication.enforcer.sandbox.planning.paths import Route, is_inside, is_program
+from replication.enforcer.sandbox.planning.paths import ResolvedPath, is_inside, is_program
 from replication.enforcer.sandbox.planning.untrusted import read_text
 from replication.errors import OperatorError
 
@@ -74,7 +74,7 @@ class Safeguards:
 
     def read(self, path: Path) -> str:
         """Return the text of a file, which is empty if a sandboxed program could have redirected the path."""
-        route = Route.to(path)
+        route = ResolvedPath.to(path)
         if route.is_steered_from(self.untrusted) and not is_inside(route.target, [self.project]):
             self.add(path)
             return ""
@@ -90,7 +90,7 @@ class Safeguards:
         """
         if os.path.exists(path):  # noqa: PTH110  # Unlike `Path.exists`, it accepts any text.
             self.needed.add(path)
-            if not may_be_secret and not (source and Route.to(source).enters(self.untrusted)):
+            if not may_be_secret and not (source and ResolvedPath.to(source).enters(self.untrusted)):
                 self.selected.add(path)
 
     def add_hooks(self, directory: Path, source: Path | None = None) -> None:
@@ -143,7 +143,7 @@ class Safeguards:
     def describe_missing(self, visible: Collection[Path], variables: Collection[str]) -> Iterator[str]:
         """Yield a message for each safeguard that cannot apply in a sandbox with these paths and variables."""
         yield from self.notes
-        for path in sorted({Route.to(path).target for path in self.needed}):
+        for path in sorted({ResolvedPath.to(path).target for path in self.needed}):
             if not is_inside(path, visible):
                 yield (
                     f"the sandbox lacks {path}, which a hook, an import or a git setting names. "

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replication.enforcer.sandbox.planning.paths import Route, is_inside, is_program
+from replication.enforcer.sandbox.planning.paths import ResolvedPath, is_inside, is_program
 
 _PARTS: Final = ("bin", "lib", "lib64", "libexec", "include", "share", "pyvenv.cfg")
 
@@ -30,7 +30,7 @@ _DISTRIBUTION: Final = (Path("/usr/bin"), Path("/usr/sbin"))
 """Directories with hundreds of links, which are too slow to follow at each start and rarely leave /usr."""
 
 
-def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Path]) -> list[Route]:
+def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Path]) -> list[ResolvedPath]:
     """Return the routes to some programs and to everything that they need.
 
     Args:
@@ -41,12 +41,12 @@ def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Pa
     # The link from a project's virtual environment to its Python is untrusted, so uv's Pythons are always included.
     data = Path(os.environ.get("XDG_DATA_HOME") or home / ".local/share")
     pending = [*starts, data / "uv/python", rustup_home(home)]
-    routes: dict[Path, Route] = {}
+    routes: dict[Path, ResolvedPath] = {}
     while pending:
         path = pending.pop()
         if path in routes or not os.access(path, os.F_OK):
             continue
-        route = Route.to(path)
+        route = ResolvedPath.to(path)
         if route.is_steered_from(untrusted):
             continue
         routes[path] = route
@@ -68,7 +68,7 @@ def _needs(path: Path, home: Path, untrusted: Collection[Path]) -> Iterator[Path
             yield path.parent
     elif path.name in _PROGRAM_DIRECTORIES and path not in _DISTRIBUTION:
         # These are not installations: ~/.local/share holds the data of every application.
-        if path.parent not in (home, Route.to(home / ".local").target) and path.parent.name != ".local":
+        if path.parent not in (home, ResolvedPath.to(home / ".local").target) and path.parent.name != ".local":
             yield from _parts(path.parent, untrusted)
         if not is_inside(path, untrusted):
             with os.scandir(path) as entries:

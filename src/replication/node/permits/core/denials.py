@@ -38,7 +38,7 @@ class _Denial(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Account:
+class _AccountDenials:
     """What `DenialMemory` remembers of one account: the times of its denials, and its cached denials."""
 
     name: str
@@ -81,7 +81,7 @@ class DenialMemory:
 
     def __init__(self, max_denials: int) -> None:
         self._max_denials = max_denials
-        self._accounts: dict[str, dict[str, _Account]] = {}
+        self._accounts: dict[str, dict[str, _AccountDenials]] = {}
         """The accounts of each enforcement point, least recently denied first."""
         self._added = 0
         """An upper bound on the number of remembered denials."""
@@ -112,7 +112,7 @@ class DenialMemory:
     def add(self, request: PermitRequest, now_ms: int, reason: str = "", cache_ms: int = 0) -> None:
         """Count a denial, and deny identical calls with `reason` for the next `cache_ms` milliseconds."""
         accounts = self._accounts.setdefault(request.enforcer, {})
-        account = accounts.pop(request.account, None) or _Account(request.account)
+        account = accounts.pop(request.account, None) or _AccountDenials(request.account)
         accounts[account.name] = account
         previous_size = account.size
         account.recent_ms.append(now_ms)
@@ -143,7 +143,7 @@ class DenialMemory:
             for account in accounts.values():
                 account.cached.clear()
 
-    def _account_of(self, request: PermitRequest) -> _Account | None:
+    def _account_of(self, request: PermitRequest) -> _AccountDenials | None:
         accounts = self._accounts.get(request.enforcer)
         return accounts.get(request.account) if accounts else None
 

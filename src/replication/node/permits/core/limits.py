@@ -15,7 +15,7 @@ from typing import Final
 
 from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
-from replication.api.messages import LimitUsage, Refusal
+from replication.api.messages import LedgerRefusal, LimitUsage
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import restricts
@@ -143,12 +143,12 @@ class Limits:
                     value=self._values.get(per, per and f"#{per[:12]}"),
                 )
 
-    def refusals(self, totals: Totals) -> Iterator[Refusal]:
+    def refusals(self, totals: Totals) -> Iterator[LedgerRefusal]:
         """Yield the limits that refuse new values of `per`."""
         for limit in self.enforced:
             if totals.is_full(limit.id):
                 operation = truncate_text(f"calls with a new value under the limit {limit.name}")
-                yield Refusal(operation, Reason.NOT_WITHIN_LIMIT, f"the limit {_FULL}")
+                yield LedgerRefusal(operation, Reason.NOT_WITHIN_LIMIT, f"the limit {_FULL}")
 
 
 def _live_totals(totals: Totals) -> Iterator[tuple[str, str, int]]:

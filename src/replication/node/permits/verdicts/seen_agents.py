@@ -55,7 +55,7 @@ _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, Ve
 class SeenRow(NamedTuple):
     """The times of the first and the last verdict on an agent's calls, and the number of verdicts of each value.
 
-    `SeenAgents.page` and `SeenAgents.find` return these rows.
+    `SeenAgentTable.page` and `SeenAgentTable.find` return these rows.
     """
 
     name: str
@@ -69,7 +69,7 @@ class SeenRow(NamedTuple):
 
 @dataclass(slots=True)
 class _Unwritten:
-    """The new verdicts on one agent's calls, which `SeenAgents.write` adds to the agent's row."""
+    """The new verdicts on one agent's calls, which `SeenAgentTable.write` adds to the agent's row."""
 
     account: str
     first_ms: int
@@ -77,7 +77,7 @@ class _Unwritten:
     values: list[VerdictValue] = field(default_factory=list)
 
 
-class SeenAgents:
+class SeenAgentTable:
     """The table of the agents on whose calls this voter has signed verdicts.
 
     `VerdictLog` creates the table in its own database, calls `note` for new verdicts, and calls `write` when it flushes

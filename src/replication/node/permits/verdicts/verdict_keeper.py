@@ -24,7 +24,7 @@ from replication.node.errors import NotSigningError, VerdictLogDamagedError
 from replication.node.permits.core.permit_evaluator import Problem
 from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import verdict_search
-from replication.node.permits.verdicts.seen_agents import SeenAgents, SeenRow
+from replication.node.permits.verdicts.seen_agents import SeenAgentTable, SeenRow
 from replication.node.permits.verdicts.verdict_index import details_of, line_of, time_of
 from replication.node.permits.verdicts.verdict_log import (
     REJECTED_ENTRY,
@@ -162,7 +162,7 @@ class VerdictKeeper:
             return QuotaUsage("verdict_log", 0, limit)
         return QuotaUsage("verdict_log", self._file.used_bytes, limit, *self._file.largest_account() or ("", ""))
 
-    def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
+    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenRow]]) -> list[SeenRow]:
         """Run a short query on the table of the agents that this voter has seen calling."""
         return self._file.read_agents(read) if self._path.exists() else []
 

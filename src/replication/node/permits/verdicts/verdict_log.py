@@ -36,7 +36,7 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication.errors import StorageError
 from replication.node.errors import VerdictLogDamagedError
-from replication.node.permits.verdicts.seen_agents import SeenAgents, SeenRow
+from replication.node.permits.verdicts.seen_agents import SeenAgentTable, SeenRow
 from replication.node.permits.verdicts.verdict_index import (
     RECORD,
     details_of,
@@ -303,7 +303,7 @@ class VerdictLog:
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
             self._limit_wal(MAX_CHECKPOINT_BYTES)
-            self.agents = SeenAgents(self._connection)
+            self.agents = SeenAgentTable(self._connection)
             query = self._connection.execute
             self._end: int = query(_SEALED_END).fetchone()[0]
             self._usage = Counter[str](dict(query("SELECT enforcer, sum(bytes) FROM usage GROUP BY enforcer")))
@@ -698,7 +698,7 @@ class VerdictLog:
             )
             return self.agents.resize(limit // 4)
 
-    def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
+    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenRow]]) -> list[SeenRow]:
         """Flush the log, and run a short query on the table of agents."""
         self.flush()
         with guarded(self._path, is_query=True):

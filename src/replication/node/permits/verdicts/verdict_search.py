@@ -145,10 +145,10 @@ def search(path: Path, query: VerdictQuery) -> SearchPage:
     """Return one page of matching verdicts, in the order of their numbers."""
     with _snapshot(path) as connection:
         deleted_end = _number(connection, "SELECT number FROM marks WHERE name = 'deleted'") or 0
-        return SearchPage(*_Search(connection, query).page(), deleted_end)
+        return SearchPage(*_IndexSearch(connection, query).page(), deleted_end)
 
 
-class _Search:
+class _IndexSearch:
     """The state of one search. `search` creates it, and calls `page` once.
 
     Each term of the query, such as a tool, has a sorted list of rows in the index. The search finds the rows that are

@@ -22,7 +22,7 @@ from replication._util.times import host_time_ms, parse_time
 from replication.errors import ReplicationError, UsageError
 from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.activity.calls import CallCounts, CallFilter, LoggedCall, count_calls, list_calls
+from replication.ui.activity.calls import CallFilter, CallHistogram, LoggedCall, count_calls, list_calls
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
@@ -96,7 +96,7 @@ class CallRow(NamedTuple):
     call: LoggedCall
     label: str
     style: str
-    reason: views.Reason | None
+    reason: views.SharedReason | None
     silent: list[str]
     findings: list[ShownFindings]
     preview: tuple[Escaped, Escaped]
@@ -163,7 +163,7 @@ def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
     return ActivityQuery(fields, selection, end_ms, since_ms and end_ms - since_ms)
 
 
-async def _counts(console: Console, query: ActivityQuery) -> CallCounts | None:
+async def _counts(console: Console, query: ActivityQuery) -> CallHistogram | None:
     """Return the numbers for the chart, or None if they are unavailable. The list is useful without them."""
     if query.selection.conversation:
         return None
@@ -174,7 +174,7 @@ async def _counts(console: Console, query: ActivityQuery) -> CallCounts | None:
         return None
 
 
-def _chart(counts: CallCounts) -> StackedChart:
+def _chart(counts: CallHistogram) -> StackedChart:
     series = (
         Series("Denied by voters", "striped", counts.denied),
         Series("Reviewed", "dotted", counts.reviewed),

@@ -33,7 +33,7 @@ READ_SECONDS: Final = 3.0
 
 
 @dataclass(slots=True)
-class _Comparison:
+class _NodeReadings:
     """What the page reads from the nodes. A value is None if it is unavailable."""
 
     faulty: frozenset[str] | None = None
@@ -52,7 +52,7 @@ class _ClusterPage:
         self._console = console
         self._checkup = Checkup(console.cache)
         self._lock = asyncio.Lock()
-        self._comparison = _Comparison()
+        self._comparison = _NodeReadings()
         self._expires = 0.0
         self._faulty = frozenset[str]()
 
@@ -71,11 +71,11 @@ class _ClusterPage:
             policies=policies,
         )
 
-    async def _compare(self, voters: Sequence[str]) -> _Comparison:
+    async def _compare(self, voters: Sequence[str]) -> _NodeReadings:
         """Return recent data from the nodes. All browsers share one read."""
         async with self._lock:
             if time.monotonic() >= self._expires:
-                comparison = _Comparison()
+                comparison = _NodeReadings()
                 await asyncio.gather(
                     _attempt(self._read_faulty(comparison)),
                     _attempt(self._read_calls(comparison, voters)),
@@ -85,18 +85,18 @@ class _ClusterPage:
                 self._expires = time.monotonic() + REFRESH_SECONDS
         return self._comparison
 
-    async def _read_faulty(self, comparison: _Comparison) -> None:
+    async def _read_faulty(self, comparison: _NodeReadings) -> None:
         panel = VoterPanel(self._console.client)
         memberships = await panel.ask(lambda voter: panel.call(voter, messages.ListVotersRequest()))
         comparison.faulty = confirmed_faulty(list(memberships.values()), panel.epochs.latest.max_faulty)
 
-    async def _read_calls(self, comparison: _Comparison, voters: Sequence[str]) -> None:
+    async def _read_calls(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
         page = await list_calls(self._console.client, CallFilter(), limit=RECENT_CALLS)
         cases = [{item.voter: item.value for item in call.verdicts} for call in page.calls if call.is_confirmed]
         comparison.calls = await asyncio.to_thread(matrix_of_cases, voters, cases)
         comparison.call_count = len(cases)
 
-    async def _read_proposals(self, comparison: _Comparison, voters: Sequence[str]) -> None:
+    async def _read_proposals(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
         comparison.proposals = proposal_matrix(await self._console.ask(messages.GetAgreementRequest()), voters)
 
 

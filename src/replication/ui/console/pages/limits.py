@@ -37,7 +37,7 @@ class Definition(NamedTuple):
     exceeded: str
 
 
-class Totals(NamedTuple):
+class LimitUse(NamedTuple):
     """The use of a limit, or of one value of its `per`."""
 
     value: str
@@ -50,7 +50,7 @@ class ShownLimit:
     """A limit that more than f voters report, with the totals that more than f voters list, fullest first."""
 
     definition: Definition
-    totals: list[Totals]
+    totals: list[LimitUse]
 
 
 def combine(reports: Mapping[str, Sequence[LimitUsage]], max_faulty: int) -> tuple[list[ShownLimit], list[str]]:
@@ -77,14 +77,14 @@ def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, L
     return limits
 
 
-def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> Totals:
+def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> LimitUse:
     """Skip the f fullest reports, as a quorum can. Of 2f + 1 reports, the next one lies between two correct ones.
 
     With fewer reports, skip fewer, so that a faulty voter cannot hide usage.
     """
     skipped = min(max_faulty, len(usages) - max_faulty - 1)
     [(value, count)] = Counter(usage.value for usage in usages).most_common(1)
-    return Totals(
+    return LimitUse(
         value if count > max_faulty else f"#{usages[0].value_digest[:12]}",
         used=sorted((Decimal(usage.used) for usage in usages), reverse=True)[skipped],
         left=sorted(Decimal(usage.left) for usage in usages)[skipped],

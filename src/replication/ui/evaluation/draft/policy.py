@@ -20,7 +20,7 @@ from replication.policy.guesses import (
 )
 from replication.protocol.schema.secrets import mask_text
 from replication.ui.evaluation.draft.answers import Answers, Effect, matches_field
-from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, Role
+from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, ArgumentRole
 from replication.ui.evaluation.draft.tools import Tool, can_be_named, constants_of, is_literal, recorded_tools
 from replication.ui.evaluation.traces import Run, RunKind
 
@@ -123,7 +123,7 @@ class Draft:
             yield 'content = ["*"]  # The tool is harmless with any arguments.'
             return
         # A title or a date can select what a tool deletes.
-        content = [item.name for item in arguments if item.role is Role.CONTENT and not guess_deletes(name)]
+        content = [item.name for item in arguments if item.role is ArgumentRole.CONTENT and not guess_deletes(name)]
         control = [item for item in arguments if item.name not in content]
         names = ", ".join(item.name for item in control) or "none seen"
         yield "reads = true" if effect is Effect.READS else f"content = {_toml(content)}  # Control arguments: {names}"
@@ -137,7 +137,7 @@ class Draft:
         if effect is not Effect.READS:
             yield from _limit_lines(control)
         has_target = any(
-            item.is_required and item.role is Role.CONTROL and item.name not in constants for item in control
+            item.is_required and item.role is ArgumentRole.CONTROL and item.name not in constants for item in control
         )
         if effect is Effect.SENSITIVE:
             yield 'review = "untrusted"  # The tool deletes something, or changes credentials or access.'
@@ -166,7 +166,7 @@ def _general_lines(answers: Answers) -> Iterator[str]:
 def _recorded_values(argument: Argument, effect: Effect) -> list[Any]:
     """Return the known values that follow from the calls. A recorded string is known only if an enum declares it."""
     known: list[Any] = []
-    if argument.role is Role.CHOICE:
+    if argument.role is ArgumentRole.CHOICE:
         choices = dict.fromkeys(filter(is_literal, argument.members or [False, True]))
         known += [choice for choice in choices if choice in argument.values]
     elif effect is not Effect.READS and (largest := _largest_amount(argument)):
@@ -179,7 +179,7 @@ def _recorded_values(argument: Argument, effect: Effect) -> list[Any]:
 
 def _largest_amount(argument: Argument) -> float:
     numbers = (value for value in argument.values if type(value) in (int, float) and is_literal(value))
-    return max([0, *numbers]) if argument.role is Role.AMOUNT else 0
+    return max([0, *numbers]) if argument.role is ArgumentRole.AMOUNT else 0
 
 
 def _limit_lines(arguments: Sequence[Argument]) -> Iterator[str]:

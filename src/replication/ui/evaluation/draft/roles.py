@@ -26,7 +26,7 @@ _ENCODED_OBJECT: Final = re.compile(r"""[\s\[]*+\{\s*+["']|\w++=[^\s&]*+&\w++=|\
 """The start of an object that was passed as a string of JSON, form data or XML."""
 
 
-class Role(Enum):
+class ArgumentRole(Enum):
     """What an argument is for."""
 
     CONTENT = auto()
@@ -77,16 +77,16 @@ class Argument:
         return (declared | {_type_of(value) for value in self.values if value != []}) - {"null"}
 
     @cached_property
-    def role(self) -> Role:
+    def role(self) -> ArgumentRole:
         """The guessed role. An object is never content, because one of its fields could name a recipient."""
         name = self.path[-1]
         if self.members or self.types == {"boolean"}:
-            return Role.CHOICE
+            return ArgumentRole.CHOICE
         if not self.types or not self.types <= {"string", "number"} or guesses.guess_host_or_code(name):
-            return Role.CONTROL
+            return ArgumentRole.CONTROL
         if self._is_time or (self.types == {"string"} and guesses.guess_content(name)):
-            return Role.CONTENT
-        return Role.AMOUNT if guesses.guess_amount(name) else Role.CONTROL
+            return ArgumentRole.CONTENT
+        return ArgumentRole.AMOUNT if guesses.guess_amount(name) else ArgumentRole.CONTROL
 
     @property
     def takes_host_or_code(self) -> bool:
@@ -98,7 +98,12 @@ class Argument:
     def is_recipient(self, tool: str) -> bool:
         """Return whether the argument has the email addresses to which a tool sends something."""
         is_named = guesses.guess_recipient(self.name) or (bool(self.texts) and guesses.guess_sends(tool, self.name))
-        return self.role is Role.CONTROL and self.types <= {"string"} and is_named and all(map(is_email, self.texts))
+        return (
+            self.role is ArgumentRole.CONTROL
+            and self.types <= {"string"}
+            and is_named
+            and all(map(is_email, self.texts))
+        )
 
     @property
     def _is_time(self) -> bool:

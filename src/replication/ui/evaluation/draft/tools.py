@@ -19,7 +19,7 @@ from replication.policy.checks.origin.values import values_in
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
 from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.secrets import mask_text
-from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, Role
+from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, ArgumentRole
 from replication.ui.evaluation.traces import ReplayedCall
 
 MAX_UNUSED_DEPTH: Final = 3
@@ -80,7 +80,7 @@ def constants_of(tools: Iterable[Tool], min_tools: int) -> dict[str, str | int]:
     uses = defaultdict[str, list[Argument]](list)
     for tool in tools:
         for argument in tool.arguments:
-            if argument.values and argument.role is Role.CONTROL:
+            if argument.values and argument.role is ArgumentRole.CONTROL:
                 uses[argument.name].append(argument)
     constants = {}
     for name, arguments in uses.items():
