@@ -1,6 +1,6 @@
 """What operators and approvers see of a cluster.
 
-Code belongs here if it collects or presents information for people. No voter and no enforcement point depends on it.
+Code belongs here if it collects or presents information for users. No voter and no enforcement point depends on it.
 
 May import: `admin`, `node`, `enforcer`, `policy`, `api`, `protocol`, `consensus`.
 

@@ -997,7 +997,7 @@ class Store:
         return [read_row(columns) for columns in self.query(query, after, permits, limit)]
 
     def held_targets(self, action: str, prefix: str, after: str, limit: int) -> list[str]:
-        """Return up to `limit` targets of the holds with one action, in tree order (see `families.tree_key`).
+        """Return up to `limit` targets of the holds with one action, in tree order (see `names.tree_key`).
 
         The targets start with `prefix` and follow the name `after`.
         """

@@ -1,6 +1,6 @@
 """The agents of a cluster, with their status, their holds and their calls.
 
-A list has these sections, each in tree order (see `families.tree_key`):
+A list has these sections, each in tree order (see `names.tree_key`):
 
 1. The agents that are themselves terminated, then quarantined, then restricted.
 2. The other agents that the voters have seen calling. They may inherit a status from a parent or from `*`.
