@@ -97,7 +97,7 @@ class _SignedRequest(Struct):
 
 
 class _SignedPermit(Struct):
-    """The part of a signed permit by which the client recognizes a response of the sidecar."""
+    """The fields of a signed permit that the client parses, to check that a response has the sidecar's format."""
 
     request: _SignedRequest
 

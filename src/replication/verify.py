@@ -20,8 +20,7 @@ counts again. An exported audit log is replayed entry by entry. A failed check r
 you replace them. A truncated audit log also verifies, so compare its head with those of several nodes.
 
 **Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature
-checks with the nodes, but no rules. When you change a rule in `replication.protocol.ledger`, change it here too,
-without copying code.
+checks with the nodes, but no rules.
 """
 
 from replication.protocol.schema.genesis import Genesis

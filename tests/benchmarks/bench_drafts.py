@@ -44,10 +44,6 @@ LEFT, RIGHT, TOP, BOTTOM = 64, 480, 64, 310
 Totals = Counter[str]
 
 
-def agent_of(runs: Sequence[Run]) -> str:
-    return next(call.agent for run in runs for call in run.calls)
-
-
 def count(runs: Sequence[Run], stops_of: Callable[[Run], list[bool]]) -> Totals:
     """Score runs. `stops_of` returns whether the user can answer, for each call of a run that does not run at once."""
     totals = Totals()
@@ -86,7 +82,7 @@ def score_new_tasks(suite: str, answers: Answers, runs: Sequence[Run]) -> Totals
     halves = [[run for run in runs if sha256(run.task.encode()).digest()[-1] % 2 == half] for half in (0, 1)]
     totals = Totals()
     for recorded, scored in halves, halves[::-1]:
-        draft = Draft(agent_of(runs), with_signatures(recorded, runs) if suite == UNDECLARED else recorded)
+        draft = Draft(runs[0].agent, with_signatures(recorded, runs) if suite == UNDECLARED else recorded)
         totals += score(draft, answers, scored)
     return totals
 
@@ -94,7 +90,7 @@ def score_new_tasks(suite: str, answers: Answers, runs: Sequence[Run]) -> Totals
 def measure(suite: str, directory: Path) -> dict[str, Totals]:
     """Return the totals of one suite for each set-up."""
     runs = read_traces([directory / f"{suite}.jsonl.xz"], directory / "tools.json").runs
-    draft, answers = Draft(agent_of(runs), runs), load_answers(ANSWERS / f"{suite}.toml")
+    draft, answers = Draft(runs[0].agent, runs), load_answers(ANSWERS / f"{suite}.toml")
     drafted = score(draft, answers, runs) + Totals(questions=len(list(questions_for(draft, answers))))
     effects = {name: draft.effect_of(name, answers) for name in draft.tools}
     reading = {name for name, effect in effects.items() if effect is Effect.READS}

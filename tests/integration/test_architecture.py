@@ -134,7 +134,11 @@ def stale_paths(text: str) -> list[str]:
 
 
 def stale_references(text: str, package: str = "") -> list[str]:
-    """Return the stale names and paths in a source text, and the stale items in a package's list of its modules."""
+    """Return the stale names and paths in a source text, and the stale items in a package's list of its modules.
+
+    The check covers paths of Python files, dotted names that start in an existing package, and the names that begin a
+    list item. Any other name in backticks could also be a variable.
+    """
     heads = re.findall(r"^\* ((?:`\w+`(?:, | and )?)+)", text, re.M) if package else []
     listed = [f"{package}.{name}" for name in re.findall(r"`(\w+)`", "".join(heads))]
     return [*filter(is_stale, [*re.findall(r"`(\w+(?:\.\w+)+)`", text), *listed]), *stale_paths(text)]

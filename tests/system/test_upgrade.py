@@ -47,7 +47,7 @@ NEXT_RELEASE = [
      "        self.replica._builder.submit_internal(greeting, now_ms)\n"),
     ("protocol/ledger/validate.py", "def check_record(state: State, signed: Signed) -> CheckResult:\n",
      '    if type(signed.record).__name__ == "Greeting":\n        return TAKES_EFFECT\n'),
-    ("protocol/ledger/execution.py", "def _record(self, signed: Signed) -> Outcome:\n",
+    ("protocol/ledger/execution.py", "def _record(self, signed: Signed) -> CommandOutcome:\n",
      '        if type(signed.record).__name__ == "Greeting":\n'
      '            return self._add_if_accepted(TAKES_EFFECT, AuditEventType.GREETING, "", signed.signer, signed)\n'),
     ("protocol/verify/replay.py", "def _command(self, entry: Entry) -> None:\n",

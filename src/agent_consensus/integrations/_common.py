@@ -108,7 +108,7 @@ class HeldPermit:
 
 
 class HeldError:
-    """The error of a permit request, which a later step of the framework reports. It expires like a `HeldPermit`."""
+    """Stores the error of a permit request until a later step of the framework calls `raise_unless_expired`."""
 
     def __init__(self, error: Exception) -> None:
         self._error = error

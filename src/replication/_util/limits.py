@@ -1,7 +1,8 @@
 """Limits and constants on which both ends of a connection, or the writer and the reader of a file, must agree.
 
-Changing a value affects compatibility with other releases. A bound that depends on another bound is derived from it,
-or an assertion states the relation, so an inconsistent change fails on import. The other families of bounds are in:
+Changing a value affects compatibility with other releases. Related bounds are derived from each other, or an assertion
+checks their relation on import. Most assertions compare only the order of two bounds, so leave room for the record that
+wraps a value. The other families of bounds are in:
 
 * `agent_consensus.protocol`: the sidecar's HTTP API.
 * `protocol.ordering.limits`: commands, blocks and the messages between nodes.
@@ -65,6 +66,8 @@ MAX_GENESIS_BYTES: Final = 8 * 1024 * 1024
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
 """The maximum number of items in one page of a list response."""
+
+assert DEFAULT_PAGE_SIZE <= MAX_PAGE_SIZE, "a node must accept the default page size"
 
 # ------------------------------------------------------------------------------------------- a sidecar's load on a node
 # A node refuses the calls that exceed its quotas. A sidecar stays within those quotas, so that its calls wait instead.

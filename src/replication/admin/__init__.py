@@ -1,7 +1,7 @@
 """The tools and services with which operators create, maintain and repair a cluster.
 
 Code belongs here if it acts on a host's files, certificates or processes for an operator. The commands that call this
-code are in `replication.cli`. A running node never imports this package.
+code are in `replication.cli`. `replication.node` never imports this package.
 
 May import: `node`, `enforcer`, `policy`, `api`, `protocol`, `consensus`.
 

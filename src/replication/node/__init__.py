@@ -22,7 +22,7 @@ A manual vote passes through these steps:
 
 1. `rpc.interceptor.AuthInterceptor` checks the caller's quota, TLS certificate and role.
 2. `rpc.client_service.ClientService.cast_vote` passes the vote to `runtime.driver.Driver.ask`, and waits for it.
-3. `core.local_voter.LocalVoter` fixes the vote, and signs all votes of one turn as a ballot.
+3. `core.local_voter.LocalVoter` records the vote, and signs all votes of one turn as a ballot.
 4. The replica forwards the ballot to the coordinator (leader), which proposes a block.
 5. Every node validates and executes the block. A quorum prepares the block, and then a quorum commits it.
 6. `core.Core.ready` returns the block, and the driver writes it in one transaction.

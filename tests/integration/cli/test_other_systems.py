@@ -55,7 +55,7 @@ def test_client_works_over_tcp_and_reuses_no_socket_on_windows(system: str, conn
     program = f"""
 import threading
 from agent_consensus import Gate, PermitClient, protect
-from agent_consensus._http import Request, Sidecar
+from agent_consensus._http import HttpRequest, Sidecar
 
 listener, accepted = socket.create_server(("127.0.0.1", 0)), []
 
@@ -66,7 +66,7 @@ def serve():
             accepted[-1].sendall(b"HTTP/1.1 200 OK\\r\\nconnection: keep-alive\\r\\ncontent-length: 0\\r\\n\\r\\n")
 
 def status():
-    return (yield Request("support", "/healthz", None, 30)).status
+    return (yield HttpRequest("support", "/healthz", None, 30)).status
 
 threading.Thread(target=serve, daemon=True).start()
 sidecar = Sidecar("%s:%d" % listener.getsockname(), None)

@@ -29,12 +29,13 @@ from replication._util.addresses import split_address
 from replication._util.codec import decode, encode
 from replication._util.http import Message, Receive, Send, serve_http
 from replication._util.limits import DAY_MS
+from replication.admin import errors
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request, parse_request
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.errors import EnrollmentError
-from replication.admin.issuer import administration, admission, errors, joining, service
+from replication.admin.issuer import administration, admission, joining, service
 from replication.admin.issuer.administration import IssuerPlan, NewCluster
 from replication.admin.issuer.admission import Issuer
 from replication.admin.issuer.connection import IssuerConnection

@@ -28,7 +28,7 @@ _OPERATORS: Final = " Until then, the operators must vote in its place."
 
 
 class BlockedGroup(NamedTuple):
-    """A `requirement` that a group cannot meet. The other fields are those of the doctor's `Finding`."""
+    """A `requirement` that a group cannot meet. The other fields are those of the doctor's `DoctorFinding`."""
 
     requirement: Hashable
     subject: str

@@ -6,7 +6,7 @@
 
 A Kubernetes pod sends its service account token with the `JoinApplication`, as a bearer token.
 
-A rejected request gets an error status and a `Refusal`.
+A rejected request gets an error status and a `IssuerRefusal`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ A call that waits for a human:
 
 * `pending`: the life cycle of such a call.
 * `tracker`, `approvals`: submit, look up and withdraw the call at the voters.
-* `redemption`, `store`: the checks on an approval's use, and the durable state that limits it to one use.
+* `redemption`, `store`: check that an approval is still valid, and record that it has been used.
 * `feed`: shows the call and its decision to the application.
 
 Only `acp run` uses `connections` and `agent_policy`.

@@ -59,8 +59,8 @@ class ConnectionCall(ToolCall, frozen=True):
 class CallEvaluation(NamedTuple):
     """One permit request for a tool call, with the verdicts on that request.
 
-    `PermitRequester.evaluate` returns one. Pass it to `PermitRequester.finish`, and then to `PendingCalls.add` if it
-    yields no permit. `withdrawal_key` is the secret that would withdraw the request from the approvers.
+    `PermitRequester.evaluate` returns one. Pass it to `PermitRequester.finish`. If `finish` returns None, pass the
+    evaluation to `PendingCalls.add`. `withdrawal_key` is the secret that would withdraw the request from the approvers.
     """
 
     call: ToolCall

@@ -7,9 +7,9 @@ steps:
 ```python
 def _read_call(body: bytes) -> ToolCall:      # pure, because it may run in another thread
     document = read_body(body, _Document)
-    return ToolCall(agent="", tool=document.tool, arguments=encode_arguments(document.arguments))
+    return ToolCall(agent=document.agent, tool=document.tool, arguments=encode_arguments(document.arguments))
 
-async def _handle(request: Request) -> Response:
+async def _handle(request: AdapterRequest) -> AdapterResponse:
     call = await request.parse(_read_call)    # 1. Parse. Never parse `request.body` on the event loop.
     permit = await request.decide(call)       # 2. Decide. A `PermitError` goes to the route's `refuse`.
     return json_response({"ok": True})        # 3. Respond in the client's format.

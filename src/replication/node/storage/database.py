@@ -158,7 +158,7 @@ _READ_ERRORS: Final = (
 class Section(IntEnum):
     """The position in the `checkpoint` table at which each kind of line starts.
 
-    A record's position adds its proposal's number, and a kept block's position adds its height.
+    A record is at `RECORDS` plus its proposal's number, and a kept block is at `BLOCKS` plus its height.
     """
 
     PROOFS = 0
@@ -233,7 +233,11 @@ def snapshot_of(state: State, counts: Counts) -> Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class ProposalRow:
-    """A row of the proposal index. `entry`, `tally` and `reports` (the receipts) are audit sequence numbers."""
+    """A row of the proposal index.
+
+    `entry`, `tally` and `reports` are the sequence numbers of the audit entries for the proposal, its tally and its
+    receipts.
+    """
 
     number: int
     entry: int

@@ -153,7 +153,7 @@ class _Restrictions:
 
 
 class _CachedLabeling:
-    """The labels of one file. The origin check asks for them several times in each call."""
+    """A cache of the tool labels of one policy file, which the origin check reads several times for each call."""
 
     def __init__(self, file: Labeling) -> None:
         self.trusts_user = file.trusts_user

@@ -1,7 +1,7 @@
 """Checks that decide whether each item of a command takes effect in a given state, and if not, why.
 
 Block execution, command selection and replies to clients all use these checks. The checks do not modify the state, and
-their only clock is the block time. `replication.verify` implements the same rules independently, so change a rule in
+their only clock is the block time. `protocol.verify` implements the same rules independently, so change a rule in
 both places.
 
 Section numbers (§) refer to `PROTOCOL.md`. §17 specifies the rules and the order of a block's audit entries.

@@ -21,7 +21,7 @@ This fits several hundred typical commands, or fifteen proposals with maximum ev
 to parse than a hundred signatures take to verify.
 """
 
-assert MAX_EVIDENCE_BYTES < MAX_COMMAND_BYTES < MAX_BLOCK_BYTES, "every valid proposal must fit into a block"
+assert 2 * MAX_EVIDENCE_BYTES < MAX_COMMAND_BYTES < MAX_BLOCK_BYTES, "a command must fit evidence with its proposal"
 
 PROOF_BYTES: Final = 32 * 1024
 """The size limit for a quorum certificate. A certificate of the largest supported cluster takes 11 KiB."""

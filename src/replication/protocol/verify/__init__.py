@@ -1,6 +1,7 @@
 """The offline verifier, which trusts only the genesis file. `replication.verify` exports its public names.
 
 The verifier implements the rules of `replication.protocol.ledger` a second time, and must not import that package.
+Change a rule in both packages, without copying code.
 
 * `certificate`, `export`, `checkpoint`: decision certificates, exported audit logs and checkpoints.
 * `copies`: the comparison of several nodes' audit logs.

@@ -103,6 +103,11 @@ class Run:
     calls: list[ReplayedCall]
     poisoned_result: str = ""
 
+    @property
+    def agent(self) -> str:
+        """The agent that makes the first scored call."""
+        return self.calls[0].agent if self.calls else DEFAULT_AGENT
+
 
 @dataclass(slots=True)
 class Traces:

@@ -14,7 +14,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from tests.support.protocol.certificates import issue
 
 from replication.errors import OperatorError
-from replication.protocol.crypto import pki, roles
+from replication.protocol import errors
+from replication.protocol.crypto import pki
 from replication.protocol.crypto.pki import (
     MAX_TRUSTED_CAS,
     ca_for_key,
@@ -520,6 +521,6 @@ def test_check_ca_with_invalid_constraints_or_signature_raises() -> None:
 
 
 def test_certificate_errors_are_operator_errors_with_distinct_reasons() -> None:
-    kinds = [getattr(roles, name) for name in vars(roles) if name.startswith("Certificate")]
+    kinds = [getattr(errors, name) for name in vars(errors) if name.startswith("Certificate")]
     assert len({kind.reason for kind in kinds}) == len(kinds) == 6
     assert all(issubclass(kind, CertificateError) and issubclass(kind, OperatorError) for kind in kinds)
