@@ -260,7 +260,9 @@ class MessageGenerator:
             return self._make(field.type, field.name)
         if isinstance(field.type, inspect.UnionType) and (known is None or getattr(known, field.name) is not None):
             return self._last_observed(field.type)
-        return getattr(known, field.name) if known is not None else field.default
+        if known is not None:
+            return getattr(known, field.name)
+        return field.default_factory() if callable(field.default_factory) else field.default
 
     def _last_observed(self, info: Any) -> Any:
         """Return the most recently observed struct of a type, or None."""
@@ -398,7 +400,7 @@ class MessageGenerator:
         yield " overfull", lambda: value | {f"z{number}": wrong for number in range(self.max_bytes // 102)}
         yield " with its own", lambda: value | {self.name: wrong}
         yield " one less", lambda: dict(list(value.items())[1:])
-        yield " last one wrong", lambda: value | {max(value): wrong}
+        yield " last one wrong", lambda: value | {max(value, default=self.name): wrong}
 
     def _changes_of_text(self, info: Any, value: str) -> Iterator[tuple[str, Make]]:
         if info.pattern is None:
