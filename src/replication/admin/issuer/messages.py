@@ -2,11 +2,11 @@
 
 1. The host fetches `AUTHORITIES_PATH` without authenticating the server, and keeps the CAs that its token names.
 2. On a new connection, the host authenticates the issuer with those CAs, and fetches `INVITATION_PATH`.
-3. The host generates its keys, and posts an `JoinApplication` to `JOIN_PATH` until the response is an `Admission`.
+3. The host generates its keys, and posts a `JoinApplication` to `JOIN_PATH` until the response is an `Admission`.
 
 A Kubernetes pod sends its service account token with the `JoinApplication`, as a bearer token.
 
-A rejected request gets an error status and a `IssuerRefusal`.
+A rejected request gets an error status and an `IssuerRefusal`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ INVITATION_PATH: Final = "/v1/invitation"
 JOIN_PATH: Final = "/v1/join"
 
 MAX_APPLICATION_BYTES: Final = 32 * 1024
-"""The maximum size of an `JoinApplication`."""
+"""The maximum size of a `JoinApplication`."""
 
 MAX_ADMISSION_BYTES: Final = 64 * 1024 * 1024
 """The maximum size of an `Admission`, which contains the proof of every membership change."""

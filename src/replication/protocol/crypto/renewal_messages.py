@@ -1,8 +1,8 @@
 """The messages with which a host renews its TLS certificate at the issuer, and their authentication.
 
 A host posts a `RenewalRequest` to `RENEW_PATH`. The issuer responds with a `RenewalResponse`, or with an error status
-and a `IssuerRefusal`. All three are canonical JSON. The request is authenticated by a key that the issuer recorded when
-the host joined, and not by a TLS certificate, so a host whose certificate has expired can still renew it:
+and an `IssuerRefusal`. All three are canonical JSON. The request is authenticated by a key that the issuer recorded
+when the host joined, and not by a TLS certificate, so a host whose certificate has expired can still renew it:
 
 * A node or an executor signs with its Ed25519 signing key, and gets a certificate for a new TLS key.
 * Any other role signs with its TLS key, and keeps that key, because nodes may pin it.
