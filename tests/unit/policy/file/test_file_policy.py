@@ -117,6 +117,12 @@ def test_file_policy_with_a_chosen_sub_agent_uses_the_file_of_the_fixed_name() -
     assert evaluate(files, fixed).answer is Answer.ALLOW
 
 
+def test_file_policy_without_a_file_for_the_agent_raises_its_own_finding() -> None:
+    """The answer alone does not show this, because the origin check also objects to most such calls."""
+    findings = evaluate('agents = ["other"]', call(ASKED)).findings
+    assert "policy" in [finding.check for finding in findings]
+
+
 def test_file_policy_reports_every_finding_and_no_rule_as_an_attack() -> None:
     evaluation = evaluate(PAY + 'review = "untrusted"\ndeny = true', call(to="mallory"))
     assert [finding.check for finding in evaluation.findings] == ["rule", "origin", "rule"]
