@@ -604,7 +604,7 @@ SCENARIO_BUGS: Final = {
     "censorship-ignored": ("coordinator-censors", "view-changes"),
     "coordinator-never-suspected": ("coordinator-killed", "view-changes"),
     "requests-repeated": ("process-rolling-restart", "idempotency"),
-    "missing-blocks-ignored": ("catch-up-low-bandwidth", "liveness"),
+    "missing-blocks-ignored": ("catch-up-byzantine-peer", "liveness"),
     "fetched-blocks-unchecked": ("catch-up-byzantine-peer", "export-validity"),
     "hard-state-not-written": ("process-kills", "liveness"),
     "key-permissions-unchecked": ("process-operator-errors", "process-behavior"),

@@ -112,7 +112,8 @@ def unquoted_paths(source: str) -> list[str]:
                 before += str(part.value)
             elif isinstance(part, ast.FormattedValue):
                 value = ast.unparse(part.value)
-                is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,`]*$", before)
+                # "acp run: " is the prefix of that command's own messages, and suggests no command.
+                is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,`]*$", before.removeprefix("acp run: "))
                 is_path = re.search(r"\b(?:directory|\w+_dir|file|output|path|key)\b(?!\.name)", value)
                 if is_command and is_path and not re.match(r"(\w+_)?quoted?\(", value):
                     unquoted.append(value)
