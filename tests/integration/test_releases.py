@@ -35,8 +35,7 @@ OBSOLETE = RELEASES.parent / "obsolete" / "0.3.0"
 
 
 def test_current_release_has_sample_node_directory_and_changelog_entry() -> None:
-    assert (RELEASES / __version__).is_dir() or OBSOLETE.name == __version__
-    assert any(RELEASES.iterdir())
+    assert (RELEASES / __version__).is_dir()
     changelog = RELEASES.parents[2] / "deploy/docs/reference/changelog.md"
     assert f"## {__version__}:" in changelog.read_text(encoding="utf-8")
 
