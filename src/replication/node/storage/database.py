@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -315,7 +316,7 @@ class Store:
 
     Enrollment makes the file with `create`, and the node calls `open` at each start and `close` at the end. The driver
     passes each `Write` from the core to `write`, which can run in a worker thread. Other tasks of the node must
-    therefore query the store only inside `Driver.read`, which runs between writes.
+    therefore query the store only inside `Driver.read`, which runs between writes. The exception is `approved_claim`.
 
     `state` is the state after the last written block. Reads raise `StoreDamagedError` or `StoreError`, as described in
     `guarded`.
@@ -334,6 +335,7 @@ class Store:
         self.state = State.initial(genesis, self)
         self.disclosures = Disclosures(connection, self.guarded, NEEDS_EVIDENCE, lambda: self.state.grants.by_number)
         self._connection = connection
+        self._write_lock = threading.Lock()
         self._failure = ""
         self._failure_class: type[StorageError] = StoreError
         self._recent: OrderedDict[str, FinishedProposal] = OrderedDict()
@@ -517,7 +519,7 @@ class Store:
             StoreDamagedError: The database is corrupt.
             InvariantError: A block does not follow the last stored block.
         """
-        with self._stopping_on_error():
+        with self._write_lock, self._stopping_on_error():
             self._connection.execute(f"PRAGMA synchronous = {'FULL' if write.needs_sync else 'NORMAL'}")
             self._connection.execute("BEGIN IMMEDIATE")
             for committed in write.committed:
@@ -756,13 +758,17 @@ class Store:
         return self._cache(self._requests, request_id, [digest for (digest,) in rows])
 
     def approved_claim(self, key: str) -> FinishedProposal | None:
-        """Return the most recently approved call whose claim has the given key, or None."""
+        """Return the most recently approved call whose claim has the given key, or None.
+
+        The method blocks during a `write`, because the node signs verdicts without yielding to the event loop.
+        """
         query = (
             "SELECT digest FROM proposals INDEXED BY approved_claims "
             "WHERE claim = ? AND approved_ms IS NOT NULL AND tally < ? ORDER BY tally DESC LIMIT 1"
         )
-        rows = self.query(query, key, self.state.size)
-        return self.finished(rows[0][0]) if rows else None
+        with self._write_lock:
+            rows = self.query(query, key, self.state.size)
+            return self.finished(rows[0][0]) if rows else None
 
     def finished_at(self, digest: str, size: int) -> FinishedProposal | None:
         """Return a finished proposal as it was when the audit log had `size` entries, or None.

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.limits import DAY_MS
+from replication.node.storage.database import Store, Write
 from replication.node.storage.scrubber import scrub
 from replication.protocol.ledger.calls import claim_error
 from replication.protocol.ledger.state import REMEMBERED_DAYS, EmptyHistory
@@ -69,3 +73,24 @@ def test_approved_claim_counts_before_its_block_is_stored() -> None:
     submit(builder, first := call(builder, FIRST))
     builder.block(*builder.votes(first, approve="m1 m2 m3"))
     assert claim_error(replace(builder.store.state, history=EmptyHistory()), SECOND.within("enforcer"))
+
+
+def test_claim_lookup_beside_a_write_in_another_thread_leaves_the_store_usable(tmp_path: Path) -> None:
+    """An erasure fails with "database table is locked" if a query of the same connection is still open."""
+    genesis = LedgerBuilder().genesis
+    Store.create(tmp_path / "ledger.db", genesis)
+    with closing(Store.open(tmp_path / "ledger.db", genesis)) as store, ThreadPoolExecutor() as pool:
+        builder = LedgerBuilder(store=store)
+        submit(builder, first := call(builder, FIRST))
+        builder.block(*builder.votes(first, approve="m1 m2 m3"))
+        writes = []
+
+        def write_while_fetching(text: bytes) -> str:
+            store._connection.text_factory = str
+            writes.append(pool.submit(store.write, Write(erased=[1])))
+            wait(writes, timeout=0.5)  # Only a write that does not wait for the query can end here.
+            return text.decode()
+
+        store._connection.text_factory = write_while_fetching
+        assert store.approved_claim(FIRST.within("enforcer").key)
+        assert [write.exception() for write in writes] == [None]
