@@ -18,21 +18,21 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-BASELINE_COMMIT = "67ee6631"
+BASELINE_COMMIT = "6a7f2d74"
 BASELINE = {
-    "Statements": 42125,
-    "Modules": 459,
+    "Statements": 50065,
+    "Modules": 574,
     "Commands": 78,
-    "Options": 691,
-    "Configuration keys": 109,
-    "RPCs": 37,
-    "Error codes": 143,
-    "Metrics": 83,
-    "Runtime packages": 51,
-    "Runtime packages of the client": 51,
-    "Words outside the reference": 111233,
+    "Options": 720,
+    "Configuration keys": 137,
+    "RPCs": 42,
+    "Error codes": 140,
+    "Metrics": 67,
+    "Runtime packages": 46,
+    "Runtime packages of the client": 4,
+    "Words outside the reference": 57174,
 }
-"""The output of this program for `BASELINE_COMMIT`, in which an agent had to install the whole product."""
+"""The output of this program for `BASELINE_COMMIT`, which is release 0.3.0."""
 
 
 def count_statements(source: str) -> int:
@@ -87,7 +87,6 @@ def measure(root: Path) -> dict[str, int]:
     # A group that only lists its subcommands is not a command.
     commands = [text for text in cli.split("\n### ")[1:] if "| Command |" not in text or "| Argument or" in text]
     pages = [page for page in (root / "deploy/docs").rglob("*.md") if page.parent.name != "reference"]
-    client = root / "src/agent_consensus"
     return {
         "Statements": sum(count_statements(path.read_text(encoding="utf-8")) for path in modules),
         "Modules": len(modules),
@@ -98,7 +97,7 @@ def measure(root: Path) -> dict[str, int]:
         "Error codes": len(re.findall(r"^### `", reference("errors.md"), re.M)),
         "Metrics": len(set(_first_cells(reference("metrics.md"), "Metric"))),
         "Runtime packages": count_packages(root),
-        "Runtime packages of the client": count_packages(client if client.exists() else root),
+        "Runtime packages of the client": count_packages(root / "src/agent_consensus"),
         "Words outside the reference": sum(len(page.read_text(encoding="utf-8").split()) for page in pages),
     }
 
