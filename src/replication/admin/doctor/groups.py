@@ -111,7 +111,7 @@ def change_warnings(
     before = {blocked.requirement for blocked in _blocked_in(epochs.latest, policies, approvers)}
     return sorted(
         {
-            f"After this change, {blocked.message} ({blocked.subject}). {blocked.advice}"
+            f"After this change, {blocked.message} (affected: {blocked.subject}). {blocked.advice}"
             for blocked in _blocked_in(epoch, policies, enrolled.values())
             if blocked.requirement not in before
         }
