@@ -901,7 +901,7 @@ class Core:
         if self._vote_waiters:
             self._reply_to_manual_votes()
         if self.application.epoch.number != self._epoch:
-            self._begin_epoch(now_ms)
+            self._begin_epoch()
 
     def _reply_to_manual_votes(self) -> None:
         """Tell waiting clients whether their manual votes were committed or came too late."""
@@ -919,7 +919,7 @@ class Core:
                 continue
             self._replies += [(ticket, outcome) for ticket in self._vote_waiters.pop(digest)]
 
-    def _begin_epoch(self, now_ms: int) -> None:
+    def _begin_epoch(self) -> None:
         """Sign the pending commands again for the new epoch, because the replica drops those of the old epoch (§10)."""
         self._epoch = self.application.epoch.number
         self._require_version()

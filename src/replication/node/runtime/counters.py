@@ -102,7 +102,7 @@ class WorkCounts:
         self.write_duration = _histogram(_WRITE_DURATION, DURATION_BUCKETS)
         self.decision_duration = _histogram(_DECISION_DURATION, DECISION_BUCKETS)
 
-    def committed(self, execution: Execution, voter: str) -> None:
+    def committed(self, execution: Execution) -> None:
         """Count a block that has become durable on this node."""
         self.blocks += 1
         effects = execution.state.block.effects

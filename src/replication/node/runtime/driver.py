@@ -527,7 +527,7 @@ class Driver:
         for send in ready.send:
             self._connections.send(send.to, send.message)
         for committed in ready.write.committed:
-            self.counters.committed(committed.execution, self.core.voter)
+            self.counters.committed(committed.execution)
             for target in committed.execution.state.block.effects.held:
                 self.on_hold(target)
             self.audit_size = committed.execution.size

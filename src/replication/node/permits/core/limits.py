@@ -41,10 +41,6 @@ class Limits:
     after a reload. `usage` and `refusals` are reports for operators. The ledger keeps the totals, so callers pass them
     in.
 
-    Before a node signs a verdict, it passes the policy's evaluation through `apply`, and builds the verdict from the
-    result. The node calls `configure` after each reload of the policy. This class only reads the totals. They change
-    when the ledger commits a call.
-
     Args:
         policy_set: The policy files, or None for another kind of policy.
 
