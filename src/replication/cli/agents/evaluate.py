@@ -178,7 +178,7 @@ def evaluate(
         map_texts(json.loads(json.dumps(to_builtins(document, enc_hook=str))), mask_text),
         *_output(scores, savings),
         messages=[
-            *_notes(scores, contents),
+            *_notes(contents),
             *warnings,
             *_report_note(scores, html),
             *_failure_warning(scores),
@@ -268,7 +268,7 @@ def _cell(cell: Cell) -> str:
     return (cell.mean or "-") if cell.rate is None else f"{cell.rate.percent}{cell.unit} {f'[{cell.rate.interval}]':>9}"
 
 
-def _notes(scores: Scores, contents: Traces) -> Iterator[str]:
+def _notes(contents: Traces) -> Iterator[str]:
     for reason, count in contents.unscored.items():
         yield f"Did not score {pluralize(count, 'run')} because {reason}."
     if skipped := contents.skipped_files:

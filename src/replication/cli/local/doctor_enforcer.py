@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from replication._util.tasks import map_in_threads
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, DoctorFinding, Severity, check_expiry
 from replication.api.client import Client, ClientConfig, Endpoint
@@ -67,8 +67,7 @@ def _is_readable(path: Path) -> bool:
 
 def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: float) -> Iterator[DoctorFinding]:
     """Report each node that does not serve the enforcer. Only a node knows which TLS certificates it has revoked."""
-    with ThreadPoolExecutor(len(nodes) or 1) as threads:
-        problems = list(threads.map(partial(_refusal, config, seconds), nodes))
+    problems = map_in_threads(partial(_refusal, config, seconds), nodes)
     is_critical = 3 * sum(map(bool, problems)) >= len(nodes)
     for node, problem in zip(nodes, problems, strict=True):
         if problem:
