@@ -106,7 +106,14 @@ class FairQueue(Generic[Owner, Item]):
 
     def add(self, owner: Owner, item: Item) -> None:
         """Append an item to its owner's queue."""
-        self._queue_of(owner).append(item)
+        if owner not in self._waiting:
+            self._waiting[owner] = deque()
+            self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
+            if len(self._cost) > len(self._waiting) + _MAX_IDLE_OWNERS:
+                level = self._level
+                waiting = self._waiting
+                self._cost = {name: cost for name, cost in self._cost.items() if cost > level or name in waiting}
+        self._waiting[owner].append(item)
 
     def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
         """Remove and return the next item with its owner, or return None if no item is available.
@@ -129,17 +136,7 @@ class FairQueue(Generic[Owner, Item]):
         """Add the cost of processing an item to its owner's total, which lowers that owner's priority."""
         self._cost[owner] = max(self._cost.get(owner, 0.0), self._level) + cost
 
-    def discard(self, owner: Owner) -> list[Item]:
-        """Remove and return the items of one owner, and forget its cost."""
+    def discard(self, owner: Owner) -> None:
+        """Remove the items of one owner, and forget its cost."""
         self._cost.pop(owner, None)
-        return list(self._waiting.pop(owner, ()))
-
-    def _queue_of(self, owner: Owner) -> deque[Item]:
-        if owner not in self._waiting:
-            self._waiting[owner] = deque()
-            self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
-            if len(self._cost) > len(self._waiting) + _MAX_IDLE_OWNERS:
-                level = self._level
-                waiting = self._waiting
-                self._cost = {name: cost for name, cost in self._cost.items() if cost > level or name in waiting}
-        return self._waiting[owner]
+        self._waiting.pop(owner, None)
