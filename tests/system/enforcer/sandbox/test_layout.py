@@ -316,6 +316,7 @@ def test_plan_reports_what_a_hook_lacks_only_until_it_is_opened(monkeypatch: pyt
         "git config -f ~/data/git include.path $f; ln -s data/git ~/.gitconfig",
         "echo @~/.ssh/notes.md > CLAUDE.md",
         "mkdir ~/.claude; ln -s ~/data/link ~/.claude/CLAUDE.md; ln -s ~/.ssh/key ~/data/link",
+        "mkdir ~/.claude; ln -s ~/data/link ~/.claude/CLAUDE.md; ln -s ~/.ssh/notes.md ~/data/link",
         "mkdir -p .git/worktrees/a; git init -q ~/.ssh; echo ~/.ssh/.git > .git/worktrees/a/gitdir",
     ],
 )
@@ -324,6 +325,38 @@ def test_plan_is_not_widened_by_a_safeguard_that_a_run_could_write(home: Path, s
     write_hook("project", "~/.ssh/key")
     sh(f"new .ssh/notes.md; cd project; git init -q; {script}")
     assert not visible(planned(), ".ssh/key .ssh/notes.md .ssh/.git")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "ln -s ../.ssh CLAUDE.md",
+        "ln -s .env CLAUDE.local.md",
+        "mkdir -p .claude/rules; ln -s ~/.ssh .claude/rules/shared",
+        "ln -s ../.ssh/key a.md; echo @a.md > CLAUDE.md",
+        "echo @~/.ssh/notes.md > a.md; echo @a.md > CLAUDE.md",
+        "ln -s ../.ssh/key a.md; mkdir -p ~/.claude/rules; ln -s ~/repository ~/.claude/rules/shared",
+    ],
+)
+def test_plan_is_not_widened_by_the_instructions_of_a_hostile_repository(script: str) -> None:
+    sh(f"new .ssh/notes.md repository/app/file repository/.env; cd repository; {script}")
+    layout = planned("repository/app")
+    assert not visible(layout, ".ssh/key .ssh/notes.md repository/.env")
+    assert layout.notes
+
+
+def test_plan_follows_the_links_and_imports_within_a_parent_directory() -> None:
+    sh("new top/app/file top/docs/a.md; cd top; printf '@docs/a.md @a\\0b' > AGENTS.md; ln -s AGENTS.md CLAUDE.md")
+    layout = planned("top/app")
+    assert (visible(layout, "top/AGENTS.md top/docs/a.md"), layout.notes) == (["top/AGENTS.md", "top/docs/a.md"], ())
+
+
+def test_plan_ignores_a_link_that_replaces_instructions_after_their_check(home: Path) -> None:
+    sh("new top/app/file top/CLAUDE.md")
+    found = safeguards.Safeguards(home / "top/app", False, [])
+    preset_for(["claude"], "unix:/sidecar", found)
+    sh("ln -sf ~/.ssh/key top/CLAUDE.md")
+    assert not visible(plan(found, Openings(), Protected(), ["tool"], private={}), ".ssh/key")
 
 
 def test_plan_refuses_a_clone_that_would_supply_the_init(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,16 +98,26 @@ def _with_absolute_path(rule: str, base: Path) -> str:
 
 
 def _add_instructions(directory: Path, safeguards: Safeguards) -> None:
-    """Add the instructions of the user and of the project's parent directories, and the files that those import."""
-    places = [(directory, pattern) for pattern in ("CLAUDE.md", *_RULES)]
-    places += [(parent, pattern) for parent in safeguards.project.parents for pattern in _INSTRUCTIONS]
-    files = [file for base, pattern in places for file in base.glob(pattern)]
-    for file in files:
-        safeguards.add(file)
-    files += [safeguards.project / name for name in _INSTRUCTIONS]
-    for file in files:  # The list grows with each import.
-        for name in re.findall(r"(?<!\S)@([^\s#]*\w)", safeguards.read(file)):
+    """Add the instructions of the user and of the project's parent directories, and the files that those import.
+
+    A parent directory can belong to a hostile repository or to another user. Its links and imports therefore select
+    only files below that directory. Whatever a link's name is, its target must be a Markdown file.
+    """
+
+    def add(path: Path, top: Path, source: Path | None = None) -> None:
+        route = ResolvedPath.to(path)
+        is_markdown = route.target.suffix == ".md" and os.path.isfile(route.target)  # noqa: PTH113  # It never fails.
+        safeguards.add(path, source, may_be_secret=not (is_markdown and top in route.target.parents), route=route)
+
+    project = safeguards.project
+    files = [(file, Path("/")) for pattern in ("CLAUDE.md", *_RULES) for file in directory.glob(pattern)]
+    files += [(file, top) for top in project.parents for pattern in _INSTRUCTIONS for file in top.glob(pattern)]
+    for file, top in files:
+        add(file, top)
+    files += [(project / name, project) for name in _INSTRUCTIONS]
+    for file, top in files:  # The list grows with each import.
+        for name in re.findall(r"(?<!\S)@([^\s#\0]*\w)", safeguards.read(file)):
             path = Path(os.path.normpath(locate(name, ResolvedPath.to(file).target.parent)))
-            safeguards.add(path, file, may_be_secret=path.suffix != ".md")
-            if path in safeguards.selected and path not in files and len(files) < _MAX_INSTRUCTION_FILES:
-                files.append(path)
+            add(path, top, file)
+            if path in safeguards.selected and (path, top) not in files and len(files) < _MAX_INSTRUCTION_FILES:
+                files.append((path, top))

@@ -123,7 +123,7 @@ def plan(
         else:
             routes.append(route)
     pointers = (pointer for path in writable for pointer in worktree_pointers(path))
-    for route in map(ResolvedPath.to, (*safeguards.selected, *pointers)):
+    for route in (*safeguards.selected.values(), *map(ResolvedPath.to, pointers)):
         if not route.is_steered_from(untrusted) and not refusals.of_reading(route.target):
             routes.append(route)
     given = [project, *writable, *openings.read]

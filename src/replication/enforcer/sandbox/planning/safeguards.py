@@ -53,7 +53,7 @@ class Safeguards:
         is_clone: Whether a clone replaces the project, so that the project's own settings are missing too.
         untrusted: The directories that a sandbox could write to, including the project.
         needed: The host's paths that the safeguards use.
-        selected: The host's paths to mount read-only.
+        selected: The host's paths to mount read-only, each with the route that was checked.
         aliases: The path in the sandbox at which programs look for each directory of the host's settings.
         variables: The names of the environment variables that hooks use.
         files: The contents of generated files, by their paths in the sandbox.
@@ -65,7 +65,7 @@ class Safeguards:
     is_clone: bool
     untrusted: Collection[Path]
     needed: set[Path] = field(default_factory=set)
-    selected: set[Path] = field(default_factory=set)
+    selected: dict[Path, ResolvedPath] = field(default_factory=dict)
     aliases: dict[Path, Path] = field(default_factory=lambda: {Path.home(): HOME})
     variables: set[str] = field(default_factory=set)
     files: dict[Path, bytes] = field(default_factory=dict)
@@ -76,22 +76,25 @@ class Safeguards:
         """Return the text of a file, which is empty if a sandboxed program could have redirected the path."""
         route = ResolvedPath.to(path)
         if route.is_steered_from(self.untrusted) and not is_inside(route.target, [self.project]):
-            self.add(path)
+            self.add(path, may_be_secret=True)
             return ""
         return read_text(route.target)
 
-    def add(self, path: Path, source: Path | None = None, *, may_be_secret: bool = False) -> None:
+    def add(
+        self, path: Path, source: Path | None = None, *, may_be_secret: bool = False, route: ResolvedPath | None = None
+    ) -> None:
         """Record that a safeguard needs a path, if that path exists.
 
         Args:
             path: The absolute path on the host.
             source: The file that names the path, or None for a path that the launcher knows by itself.
             may_be_secret: Whether only the user may open the path, with `--read`.
+            route: The route that the caller has checked. A later change of a link then has no effect.
         """
         if os.path.exists(path):  # noqa: PTH110  # Unlike `Path.exists`, it accepts any text.
             self.needed.add(path)
             if not may_be_secret and not (source and ResolvedPath.to(source).enters(self.untrusted)):
-                self.selected.add(path)
+                self.selected[path] = route or ResolvedPath.to(path)
 
     def add_hooks(self, directory: Path, source: Path | None = None) -> None:
         """Add a directory of hooks, without its private files."""
