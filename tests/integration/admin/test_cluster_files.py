@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from replication.admin.local.cluster_files import protected_paths
 from replication.cli.common.main import main
 from replication.enforcer.sandbox.planning.refusals import Refusals
 from replication.errors import OperatorError
+from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 
 CHECK = '[[check]]\nname = "custom"\nentry = "first:check"\n'
@@ -29,6 +31,14 @@ def test_protected_paths_cover_the_checks_of_a_policy_that_is_broken_for_now(tmp
     assert refusals(tmp_path).of_writing(tmp_path / "first")
     policy.unlink()
     assert refusals(tmp_path).of_writing(tmp_path / "first")
+
+
+def test_protected_paths_cover_an_archive_directory_elsewhere(tmp_path: Path) -> None:
+    assert main(["init", str(tmp_path / "cluster"), "--nodes", "1"]) == 0
+    assert not refusals(tmp_path).of_reading(tmp_path / "data")
+    file = tmp_path / "cluster/node-1/config.toml"
+    write_config(file, replace(read_config(file), archive_dir=str(tmp_path / "data/archives")))
+    assert refusals(tmp_path).of_reading(tmp_path / "data")
 
 
 def test_protected_paths_cover_what_the_cluster_keeps_outside_its_directory(tmp_path: Path) -> None:

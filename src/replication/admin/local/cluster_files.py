@@ -40,7 +40,7 @@ def protected_paths(directory: Path, trusted: Iterable[Path]) -> Protected:
     loaded = [*trusted, directory / "genesis.json", *directory.glob("*/*.crt")]
     for node_dir in node_directories(directory):
         config = read_config(node_dir / "config.toml")
-        secret += [node_dir, node_dir / SOCKET_PATH, *node_dir.glob("*/*.key")]
+        secret += [node_dir, node_dir / SOCKET_PATH, node_dir / config.archive_dir, *node_dir.glob("*/*.key")]
         if (http := config.policy.http) is not None:
             secret += [node_dir / name for name in (http.token_file, http.unix_socket) if name]
         loaded += [node_dir / "config.toml", *input_files(node_dir, config), *_python_paths(node_dir)]
