@@ -67,7 +67,7 @@ def _filling(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
         for other, health in directories.items()
     }
     source = max(offers, key=lambda other: len(offers[other]))
-    target = shell_quote(own.directory)
+    target = shell_quote(f"{own.directory}/")  # Without the slash, a faulty node could name a file to overwrite.
     if not offers[source]:
         return ""
     if all(map(os.path.exists, [*offers[source], Path(own.directory)])):

@@ -221,6 +221,18 @@ def test_unusable_directory_is_reported_until_it_is_fixed(builder: LedgerBuilder
     assert not list(diagnose_archives({"m1": survey(directory, builder)}))
 
 
+def test_gap_of_a_faulty_voter_gives_no_command_that_overwrites_a_file(tmp_path: Path) -> None:
+    key, name = tmp_path / "signing.pem", archive_name("m1", 1, 9)
+    key.write_text("key")
+    (tmp_path / name).write_text("archive")
+    faulty = ArchiveHealth(str(key), gaps=(ArchiveGap(1, 9),))
+    (finding,) = diagnose_archives({"m1": ArchiveHealth(str(tmp_path), files=(name,)), "m2": faulty})
+    _, source, target = shlex.split(finding.advice.removeprefix("Run: "))
+    with pytest.raises((FileNotFoundError, NotADirectoryError)):
+        shutil.copy(source, target)
+    assert key.read_text() == "key"
+
+
 def test_gap_is_named_with_a_command_and_a_moved_archive_is_none(builder: LedgerBuilder, tmp_path: Path) -> None:
     directories = {voter: directory_in(tmp_path, voter) for voter in ("m1", "m2")}
     written = []
