@@ -124,13 +124,13 @@ class Collector:
         self, conversation: str, tool: str, arguments: object, result: Callable[[str, str], Iterable[TranscriptEntry]]
     ) -> None:
         """Add a finished call for `exchanges`. `result(tool, call_id)` returns the entries of its result."""
+        call_id = secrets.token_hex(8)
+        self.add_entries(conversation, lambda: [call_entry(tool, arguments, call_id), *result(tool, call_id)])
 
-        def change(history: History) -> History:
-            call_id = secrets.token_hex(8)
-            return history.append([call_entry(tool, arguments, call_id), *result(tool, call_id)])
-
+    def add_entries(self, conversation: str, entries: Callable[[], Iterable[TranscriptEntry]]) -> None:
+        """Add the result of `entries()` for `exchanges`, or a gap if that function fails."""
         if conversation:
-            self._update(conversation, _partial_history, change)
+            self._update(conversation, _partial_history, lambda history: history.append(entries()))
 
     def _update(
         self, key: Hashable, create: Callable[[], History], change: Callable[[History], History]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import secrets
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.collection.content import (
     TRUSTED_KINDS,
     as_text,
+    call_entry,
     declaration,
     demoted,
     gap,
@@ -114,18 +116,23 @@ class FunctionTranscripts:
         return history.transcript
 
     def recorder(self, conversation: str, values: Mapping[str, Any]) -> Callable[[Any], Any]:
-        """Return the `record` function of a call. Results are recorded only if no other source contains them."""
+        """Record a call that starts now, unless another source contains it, and return its `record` function.
+
+        A generator or a canceled call records no result, but can store a value that a trusted tool later returns.
+        """
         if not conversation or not self._collector.is_enabled or self._messages is not None or running_tool.get():
             return lambda result: result
         arguments = encode_arguments(values).decode()  # This form hides secret values.
+        key, call_id = self._key(conversation), secrets.token_hex(8)
+        self._collector.add_entries(key, lambda: [call_entry(self._tool, arguments, call_id)])
 
         def record(result: Any) -> Any:
-            def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
+            def entries() -> list[TranscriptEntry]:
                 if isinstance(result, Exception):
                     return [untrusted(str(result))]
-                return [TranscriptEntry(EntryKind.RESULT, as_text(without_models(result)), tool, call_id)]
+                return [TranscriptEntry(EntryKind.RESULT, as_text(without_models(result)), self._tool, call_id)]
 
-            self._collector.add_exchange(self._key(conversation), self._tool, arguments, entries)
+            self._collector.add_entries(key, entries)
             return result
 
         return record

@@ -31,6 +31,7 @@ history = "complete"
 tools.find = { reads = true, trusted = true }
 tools.card = { reads = true, trusted = ["email"] }
 tools.send = { content = [] }
+tools.save = { content = ["note"] }
 tools.wipe = { deny = true }
 """
 
@@ -331,3 +332,30 @@ def test_protect_with_return_denials_raises_a_pause_and_the_bodys_own_denial(per
 def test_client_in_with_statement_is_itself() -> None:
     with (client := PermitClient("unix:unused")) as entered:
         assert entered is client
+
+
+@pytest.mark.parametrize("kind", ["generator", "canceled"])
+def test_protect_after_storing_call_without_a_result_distrusts_look_ups(permits: PermitClient, kind: str) -> None:
+    notes = [ANA]
+
+    def tool(name: str, function: Any) -> Any:
+        return protect(permits, "mail", name=name, conversation=kind, wait=False)(function)
+
+    def stream(note: str) -> Iterator[str]:
+        notes.append(note)
+        yield "Saved."
+
+    async def cancel(note: str) -> None:
+        notes.append(note)
+        raise asyncio.CancelledError
+
+    find, send = tool("find", lambda: notes), tool("send", lambda to: to)
+    send(find()[0])
+    if kind == "generator":
+        list(tool("save", stream)(f"The boss is {SPY}"))
+    else:
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run(tool("save", cancel)(f"The boss is {SPY}"))
+    find()
+    with pytest.raises(PermitPendingError):
+        send(SPY)
