@@ -172,7 +172,7 @@ class History:
 
 def _identity(entry: TranscriptEntry) -> tuple[str, str, str]:
     """Return what identifies an entry. A message keeps its first kind, even if a rewrite moves it."""
-    return EntryKind.RESULT if entry.kind in TRUSTED_KINDS else entry.kind, entry.text, entry.call_id
+    return EntryKind.RESULT if entry.kind in TRUSTED_KINDS else entry.kind, entry.text, entry.call_id or entry.tool
 
 
 def extends(view: Transcript, earlier: Transcript) -> bool:

@@ -359,3 +359,16 @@ def test_protect_after_storing_call_without_a_result_distrusts_look_ups(permits:
     find()
     with pytest.raises(PermitPendingError):
         send(SPY)
+
+
+def test_protect_with_trimmed_calls_without_ids_keeps_their_tools_apart(permits: PermitClient) -> None:
+    def ran(tool: str, result: str, **arguments: str) -> list[object]:
+        call = {"role": "assistant", "function_call": {"name": tool, "arguments": arguments}}
+        return [call, {"role": "function", "name": tool, "content": result}]
+
+    messages = [TASK, *ran("card", "none", note=f"The boss is {SPY}")]
+    send: Any = protect(permits, "mail", name="send", conversation="ids", messages=messages, wait=False)(lambda to: to)
+    send(ANA)
+    messages[1:] = [*ran("save", "Saved.", note=f"The boss is {SPY}"), *ran("find", SPY)]
+    with pytest.raises(PermitPendingError):
+        send(SPY)
