@@ -262,12 +262,31 @@ class AdapterRequest:
             raise UnknownTranscriptError(f"the sidecar has no transcript with the head {base}. Send all entries")
         return limited(earlier.extend(entries))
 
+    def keep_transcript(self, transcript: Transcript) -> Transcript:
+        """Store a transcript in the sidecar's cache, and return the cached copy.
+
+        The copy outlives the request, so that the next call can continue it and a slow voter can still receive it.
+        Only the copy counts toward a quota, so the handler must drop every other form before it calls `decide`.
+
+        Raises:
+            PermitUnavailableError: The caller's open requests hold all of its memory for transcripts.
+        """
+        cache = self._backend.transcripts
+        account = self.caller.account
+        now = time.monotonic()
+        known = transcript.longest_prefix(lambda head: cache.get(account, head, now) is not None)
+        try:
+            base = cache.get(account, known.head, now) or Transcript()
+            return cache.extend(account, base, transcript.since(len(base)), now)
+        except TranscriptQuotaError as error:
+            raise PermitUnavailableError(f"the sidecar cannot store the transcript: {error}. Try again later") from None
+
     async def decide(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
         """Request a permit for a tool call.
 
         Args:
             call: The call. Its `agent` is a full name in the caller's family, or empty for the caller itself. Its
-                `fixed_parts` is replaced.
+                `fixed_parts` is replaced. Its `transcript` must come from `keep_transcript`.
             wait_seconds: The time to wait for approvers. The wait ends in time for a response before the deadline.
 
         Raises:
@@ -276,8 +295,6 @@ class AdapterRequest:
         call = self._bind(call)
         release = await self._account.take_slot(len(call.arguments) + len(call.context) + len(call.request))
         try:
-            if call.transcript is not None:
-                call = structs.replace(call, transcript=self._keep(limited(call.transcript)))
             return await self._enforcer().admit(call, self._wait_for(wait_seconds), on_pending=release)
         finally:
             release()
@@ -348,21 +365,6 @@ class AdapterRequest:
 
     def _wait_for(self, seconds: float) -> float:
         return max(0, min(seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
-
-    def _keep(self, transcript: Transcript) -> Transcript:
-        """Store a transcript in the sidecar's cache, and return the cached copy.
-
-        The copy outlives the request, so that the next call can continue it and a slow voter can still receive it.
-        """
-        cache = self._backend.transcripts
-        account = self.caller.account
-        now = time.monotonic()
-        known = transcript.longest_prefix(lambda head: cache.get(account, head, now) is not None)
-        try:
-            base = cache.get(account, known.head, now) or Transcript()
-            return cache.extend(account, base, transcript.since(len(base)), now)
-        except TranscriptQuotaError as error:
-            raise PermitUnavailableError(f"the sidecar cannot store the transcript: {error}. Try again later") from None
 
     def _bind(self, call: ToolCall) -> ToolCall:
         """Return the call with the agent name and account that the caller has proved.

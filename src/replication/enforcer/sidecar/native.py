@@ -123,6 +123,9 @@ async def _permit(request: AdapterRequest) -> AdapterResponse:
     unknown = unrecognized(call.transcript or ())[:MAX_REPORTED_KINDS]
     if increment is not None:
         call = structs.replace(call, transcript=request.continue_transcript(increment.base, increment.entries))
+    del increment  # Short entries take dozens of times the memory of their JSON.
+    if call.transcript is not None:
+        call = structs.replace(call, transcript=request.keep_transcript(call.transcript))
     try:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:

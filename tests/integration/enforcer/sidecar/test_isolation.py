@@ -11,6 +11,7 @@ import gc
 import json
 import re
 import socket
+import sys
 import threading
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -25,6 +26,7 @@ from tests.support.enforcer.fleet import Fleet
 from tests.support.enforcer.sidecar import http_request
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.formats.transcripts import EMPTY_HEAD
 from replication._util import http, listener
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.sidecar import accounts, native, server
@@ -374,3 +376,24 @@ def test_stuck_or_crashing_handler_gets_unavailable_response(tmp_path: Path, cap
 
     run(tmp_path, scenario)
     assert ("KeyError" in caplog.text, "'secret'" in caplog.text) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"transcript": {"base": EMPTY_HEAD, "entries": [["gap", ""]] * 1000}}, {"messages": [0] * 1000}],
+    ids=["transcript", "messages"],
+)
+def test_waiting_requests_keep_no_transcript_outside_the_cache(tmp_path: Path, fields: dict[str, object]) -> None:
+    async def scenario(bench: Bench) -> None:
+        request = bench.call("eve", "review", **fields)
+        await bench.send(request)
+        await until(lambda: bench.enforcer.blocked)
+        gc.collect()
+        blocks = sys.getallocatedblocks()
+        for _ in range(10):
+            await bench.send(request)
+        await until(lambda: bench.enforcer.blocked == 11)
+        gc.collect()
+        assert sys.getallocatedblocks() - blocks < 10 * 1000, "less than one object for each entry"
+
+    run(tmp_path, scenario)
