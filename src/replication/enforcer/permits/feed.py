@@ -12,7 +12,9 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 from msgspec import json
 
@@ -20,7 +22,7 @@ from agent_consensus.formats.arguments import Renderer, argument_rows
 from agent_consensus.formats.quoting import quote
 from agent_consensus.pending import CallFinding, PendingCall
 from agent_consensus.protocol import MAX_LIST_BYTES
-from replication._util.tasks import cancel_all
+from replication._util.tasks import cancel_all, share
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.collector import shared_texts
 from replication.enforcer.permits.store import CallStore, OpenCall, Scope, StoredCall
@@ -59,11 +61,15 @@ class PendingCallFeed:
         self._console = console
         self._watchers: dict[str, asyncio.Task[None]] = {}
         """The task that awaits the decision on each call, by the call's key. All requests share it."""
+        self._refreshes: dict[str, asyncio.Task[bool]] = {}
+        """The task that updates each call's status for a list, by the call's key. All requests share it too."""
+        self._listing = WeakValueDictionary[str, asyncio.Lock]()
+        """The lock of each account that is building a list. No quota counts the memory of an unfinished list."""
         self._attended = Counter[str]()
 
     async def close(self) -> None:
         """Stop waiting for decisions."""
-        await cancel_all(self._watchers.values())
+        await cancel_all([*self._watchers.values(), *self._refreshes.values()])
 
     @contextmanager
     def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:
@@ -92,6 +98,10 @@ class PendingCallFeed:
         calls = await self._refreshed(scope)
         while calls and all(call.status == "pending" for call in calls) and await self._wait(calls, deadline):
             calls = await self._store.run(self._store.open_calls, scope)
+        async with self._listing.setdefault(scope.account, asyncio.Lock()):
+            return await self._described(calls)
+
+    async def _described(self, calls: list[OpenCall]) -> list[PendingCall]:
         described = []
         room = MAX_LIST_BYTES
         for call in calls:  # One at a time, so that a long list does not delay other callers.
@@ -141,7 +151,10 @@ class PendingCallFeed:
         calls = await self._store.run(self._store.open_calls, scope)
         if not (keys := [call.key for call in calls if call.status == "pending"]):
             return calls
-        await asyncio.gather(*(self._tracker.refresh(key, 0) for key in keys))
+        refreshes = [share(self._refreshes, key, partial(self._tracker.refresh, key, 0)) for key in keys]
+        await asyncio.wait(refreshes)  # Unlike `gather`, this cancels no shared task if the client disconnects.
+        for refresh in refreshes:
+            refresh.result()
         return await self._store.run(self._store.open_calls, scope)
 
     async def _wait(self, calls: list[OpenCall], deadline: float) -> bool:

@@ -279,9 +279,12 @@ class CallStore:
             return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in database.execute(query)]
 
     def open_calls(self, scope: Scope) -> list[OpenCall]:
-        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, and then the decided."""
+        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, and then the decided.
+
+        The rows omit `conversation`, which can be long, because each waiting request keeps its rows in memory.
+        """
         with self._transaction() as database:
-            return _open_calls(database, scope, MAX_LISTED_CALLS)
+            return [call._replace(conversation="") for call in _open_calls(database, scope, MAX_LISTED_CALLS)]
 
     def lease(self, scope: Scope, excluded: Collection[str]) -> StoredCall | None:
         """Return a decided call whose key is not `excluded`, and withhold its conversation from other workers.

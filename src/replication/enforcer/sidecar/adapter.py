@@ -51,7 +51,7 @@ from agent_consensus.protocol import (
 from agent_consensus.values import parse_json
 from replication.enforcer.errors import NotAuthenticatedError
 from replication.enforcer.permits.store import Scope
-from replication.enforcer.sidecar.accounts import Account
+from replication.enforcer.sidecar.accounts import MAX_OPEN_BYTES, Account
 from replication.enforcer.sidecar.callers import Headers, SidecarCaller, header_values
 from replication.errors import (
     InvalidToolCallError,
@@ -324,7 +324,11 @@ class AdapterRequest:
         """Return the caller's pending calls that a query selects, or raise `PermitError`."""
         scope = self._scope(query.agent, query.conversation)
         with _as_outage():
-            return await self._enforcer().feed.calls(scope, self._wait_for(query.wait_seconds))
+            calls = await self._enforcer().feed.calls(scope, self._wait_for(query.wait_seconds))
+        # The server checks this quota only when a request arrives, and a list is far larger than its request.
+        if self._account.open_bytes > MAX_OPEN_BYTES:
+            raise PermitUnavailableError(f"the caller has over {MAX_OPEN_BYTES} bytes of unread responses. Read them")
+        return calls
 
     async def next_decision(self, query: CallQuery) -> PendingCall | None:
         """Return one of the caller's decided calls that no other worker is resuming, or raise `PermitError`."""

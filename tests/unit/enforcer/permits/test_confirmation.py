@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec import structs
@@ -31,6 +32,7 @@ from replication._util.times import host_time_ms
 from replication.enforcer.permits import feed, store
 from replication.enforcer.permits.requester import PermitRequester
 from replication.enforcer.permits.store import CallStore, NoSlotError, StoredCall
+from replication.enforcer.sidecar.accounts import MAX_OPEN_BYTES
 from replication.errors import OperatorError
 from replication.protocol.schema.permits import VerdictValue, excerpt_of, is_confirmable
 from replication.protocol.schema.records import Explanation, FindingRecord, VerdictCode
@@ -289,6 +291,34 @@ def test_list_of_long_calls_is_bounded(permits: InProcessClient, monkeypatch: py
     for key in "12":
         pause(permits, MAIL | {"body": "word " * 100}, idempotency_key=key)
     assert len(permits.pending("mail")) == 1
+
+
+def test_simultaneous_lists_share_their_refreshes_and_are_built_in_turn(permits: InProcessClient) -> None:
+    calls = [pause(permits, idempotency_key=key) for key in "123"]
+    sidecar: Any = permits._sidecar
+    enforcer = sidecar._enforcer
+    run = enforcer.store.run
+
+    async def run_later(*arguments: Any) -> Any:
+        await asyncio.sleep(0)  # The real store has a thread, so other requests run meanwhile.
+        return await run(*arguments)
+
+    async def flood() -> list[Any]:
+        return await asyncio.gather(*(enforcer.feed.calls(store.Scope("mail", "mail"), 0) for _ in range(5)))
+
+    with (
+        mock.patch.object(enforcer.store, "run", run_later),
+        mock.patch.object(enforcer.store, "find", wraps=enforcer.store.find) as find,
+    ):
+        assert permits._thread.run(flood()) == [calls] * 5
+    assert find.call_args_list == find.call_args_list[:3] * (1 + 5)
+
+
+def test_list_behind_unread_responses_is_refused(permits: InProcessClient) -> None:
+    sidecar: Any = permits._sidecar
+    sidecar._account.open_bytes = MAX_OPEN_BYTES + 1
+    with pytest.raises(PermitUnavailableError):
+        permits.pending("mail")
 
 
 def test_faulty_voter_chooses_no_text(fast_signatures: None) -> None:
