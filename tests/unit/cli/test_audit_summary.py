@@ -7,6 +7,7 @@ from itertools import product
 from typing import Any
 
 import pytest
+from tests.support.protocol.approvers import Phone
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
 
@@ -220,3 +221,11 @@ def test_report_data_describes_a_grant_with_its_revocation() -> None:
     [history] = build_report_data(builder.entries(), builder.epoch, 0, {grant: {"value": "ann"}}).proposals
     assert all(part in history.description.headline for part in ("ann", "pay", "revoked by m2"))
     assert not history.is_unconfirmed
+
+
+def test_report_data_counts_a_change_of_approvers_as_applied() -> None:
+    recorder = sample_recorder()
+    enrollment = Phone(recorder.genesis.cluster, "anna").enrollment
+    recorder.builder.decide("governance", "anna", evidence=enrollment, by="node-1")
+    data = report_data_of(recorder)
+    assert {proposal.is_confirmed for proposal in data.proposals if proposal.target == "anna"} == {True}

@@ -389,11 +389,7 @@ class ReportData:
             voter.with_outcome += value is winning_vote
         self._counts.record(history.votes)
         if history.state == "approved":
-            is_approver_change = history.action == GOVERNANCE and (history.evidence or {}).get("type") in (
-                "enrollapprover",
-                "removeapprover",
-            )
-            history.is_applied = history.action in SELF_EXECUTING or is_approver_change
+            history.is_applied = history.action in SELF_EXECUTING or history.action == GOVERNANCE
             self._track_terminate(history)
 
     def _track_terminate(self, approved: ProposalHistory) -> None:
