@@ -370,6 +370,17 @@ class LedgerBuilder:
         return certificate
 
 
+def grown_ledger() -> LedgerBuilder:
+    """Return a ledger that has grown from the voter m1 to four voters. m1 alone can still sign for epoch 0."""
+    builder = LedgerBuilder(1)
+    for _ in range(3):
+        builder.block()
+    for name in "x1", "x2", "x3":
+        builder.change(Add(builder.voter(name)))
+        builder.block(builder.rejoin(name))
+    return builder
+
+
 def certify(
     header: Header, epoch: Epoch, keys: dict[str, Any], signers: Iterable[str] = ()
 ) -> QuorumCertificate[Commit]:

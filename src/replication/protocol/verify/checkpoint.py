@@ -146,7 +146,9 @@ class StateVerifier:
             if line.checkpoint is None:
                 self.epoch_chain.follow((line,))
             else:
-                self.epoch_chain.check_proof(line)
+                approval = self.epoch_chain.check_proof(line)
+                # Former voters can still sign a block of their own epoch, which must not vouch for a later state.
+                require(line.checkpoint.height < approval.height, "the checkpoint is not older than its approval")
                 self.decision = line
                 self._checkpoint = line.checkpoint
             return line
@@ -161,7 +163,7 @@ class StateVerifier:
         self._kept = line if isinstance(line, KeptBlock) else None
         # Without the length, a faulty peer could send lines until the disk is full.
         if self._length >= self.checkpoint.length and self._kept is None:
-            self._finish()
+            self._finish(line)
         return line
 
     def _check_block(self, block: ExportedBlock, kept: KeptBlock) -> None:
@@ -173,7 +175,11 @@ class StateVerifier:
             check_inclusion(entry, index, kept.size, path, self.header)
         block.disclosed()
 
-    def _finish(self) -> None:
+    def _finish(self, last: StateLine) -> None:
         checkpoint = self.checkpoint
         require(self._digest.hexdigest() == checkpoint.state, "the state is not the one that the voters approved")
+        require(
+            isinstance(last, ExportedBlock) and self.header.height == checkpoint.height,
+            "the state does not end with the block that its checkpoint names",
+        )
         self.is_complete = True

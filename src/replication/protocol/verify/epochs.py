@@ -271,6 +271,8 @@ class EpochChain:
         where = f"block {header.height}"
         for end in self.ends:
             if header.epoch > end.epoch:
+                # A rejoin raises the epoch's number without a proof, so former voters can claim any number.
+                require(header.voters != end.voters, f"retired keys signed {where}")
                 is_next = (header.epoch, header.height) == (end.epoch + 1, end.height + 1)
                 require(
                     header.height > end.height, f"{where}: epoch {header.epoch} begins only after block {end.height}"

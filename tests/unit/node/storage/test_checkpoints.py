@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, new_store, prepare
-from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder, grown_ledger
 
 from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS, LOCAL_OPERATOR, MAX_TEXT
 from replication.errors import InvariantError, VerificationError
 from replication.node.errors import ArchivedError, StoreDamagedError
 from replication.node.runtime.log_keeper import download
-from replication.node.storage.checkpoints import prune
+from replication.node.storage.checkpoints import next_checkpoint, prune
 from replication.node.storage.database import Store, Write
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.node.storage.scrubber import scrub
@@ -396,6 +396,29 @@ def test_export_whose_checkpoint_was_approved_by_retired_keys_fails(builder: Led
     known.follow(tuple(epoch_proofs(genuine.store, 1)))
     with pytest.raises(VerificationError):
         verify_export(lines, builder.genesis, known)
+
+
+@pytest.mark.parametrize("trick", ["later epoch", "early approval", "early checkpoint"])
+def test_state_that_the_first_voter_approves_alone_after_growth_is_rejected(trick: str) -> None:
+    genuine, forger = grown_ledger(), LedgerBuilder(1)
+    known = EpochChain(genuine.genesis)
+    known.follow(tuple(epoch_proofs(genuine.store, genuine.epoch.number)))
+    head = genuine.store.head()[0]
+    source = forger if trick == "later epoch" else genuine
+    for number in range(12):
+        source.block(source.rejoin("m1", f"{number:064}"), after_ms=60_000)
+    checkpoint = prepare(source.store)
+    archive_all(source)
+    lines = state_of(source)
+    if source is genuine:  # The forger's approval could name any snapshot beside the genuine blocks.
+        forger.block()
+        forger.change(replace(checkpoint, height=1) if trick == "early checkpoint" else checkpoint)
+        lines[len(known.proofs)] = encode(next_checkpoint(forger.store))
+    with pytest.raises(VerificationError):
+        Installer(new_store(genuine), known, head).add(lines)
+    first = Export(head.cluster, checkpoint.height, checkpoint.size, checkpoint.head, checkpoint.height)
+    with pytest.raises(VerificationError):
+        verify_export([encode(first), *lines], genuine.genesis, known)
 
 
 def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None:
