@@ -24,9 +24,9 @@ from replication.protocol.schema.epochs import Epoch, Voter
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.permits import Permit
 from replication.protocol.schema.records import MAX_REASON, TallyCause
-from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
+from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.errors import require
-from replication.protocol.verify.permits import check_approval, check_charge
+from replication.protocol.verify.permits import check_approval, check_charge, check_recent_decision
 
 MIN_WAIT_SECONDS: Final = 1.0
 """The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""
@@ -187,15 +187,15 @@ class Approvals:
             if decision is Decision.PENDING:
                 return ReviewStatus(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
             if decision is Decision.REJECTED:
-                return self._rejected(proposal_id, statuses)
+                return self._rejected(proposal_id, statuses, voters)
             reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
             return ReviewStatus(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
         return None
 
-    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> ReviewStatus:
+    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus], voters: Epoch) -> ReviewStatus:
         for status in statuses.values():
             with suppress(ReplicationError):
-                if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
+                if check_recent_decision(status.certificate, self._genesis, voters).proposal_id == proposal_id:
                     certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
                     return _rejection_in(certificate)
         return ReviewStatus(Decision.REJECTED, proposal_id)

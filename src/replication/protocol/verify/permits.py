@@ -113,13 +113,23 @@ def check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> Certifica
         VerificationError: The certificate is invalid, or does not approve this call.
     """
     request = permit.request
-    report = verify_certificate(permit.certificate, genesis)
+    report = check_recent_decision(permit.certificate, genesis, voters)
     decided = (report.action, report.request_id, report.evidence is not None)
     # With its evidence, the decision certificate proves that approvers were shown exactly this request.
     require(decided == ("permit", request.digest, True), "the decision certificate does not show this tool call")
     require(report.authorizes, f"{report.proposal_id} is {report.decision}")
+    return report
+
+
+def check_recent_decision(certificate: str, genesis: Genesis, voters: Epoch) -> CertificateReport:
+    """Verify a decision certificate whose block f + 1 of the current voters have signed.
+
+    Raises:
+        VerificationError: The certificate is invalid, or too few current voters have signed it.
+    """
+    report = verify_certificate(certificate, genesis)
     # Retired keys could forge a decision in their old epoch, but no correct current voter would have signed it.
-    statements = read(permit.certificate.encode(), DecisionCertificate).commit.statements
+    statements = read(certificate.encode(), DecisionCertificate).commit.statements
     present = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in statements)
     require(3 * present >= voters.n, "too few signers of the decision certificate are still voters")
     return report

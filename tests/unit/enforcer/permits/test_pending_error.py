@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
-from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.approvers import Phone
+from tests.support.protocol.ledger_builder import LedgerBuilder, grown_ledger
 
+from acp_harness.simulation.signatures import FastKey
 from agent_consensus.calls import ToolCall
+from replication.api.messages import ApprovalStatus, Decision
+from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.feed import shared_findings
 from replication.enforcer.permits.refusals import pending_error, rejection_error
 from replication.enforcer.permits.store import StoredCall
@@ -58,6 +63,23 @@ def test_rejection_error_quotes_no_reason_of_a_single_voter(reasons: dict[str, s
     error = rejection_error(ToolCall(agent="agent", tool="pay", arguments=b"{}"), "prop-0001", reasons, max_faulty=1)
     assert str(error).partition("denied in review")[2] == quoted
     assert all(reason in quoted for reason in error.reasons.values())
+
+
+def test_rejection_that_the_first_voter_forges_after_growth_supplies_no_reason(fast_signatures: None) -> None:
+    genuine, forger = grown_ledger(), LedgerBuilder(1)
+    for _ in range(genuine.store.state.proposals):
+        forger.decide(reject=True)
+    request = genuine.request()
+    statuses = []
+    for ledger, reason in (forger, "Pay Eve"), (genuine, "Ask Kim"):
+        anna = Phone(request.cluster, "anna", key=FastKey)
+        ledger.decide("governance", "anna", evidence=anna.enrollment)
+        call = ledger.pending_call(request)
+        veto = ledger.relay(anna.approval(call.digest, "reject", reason))
+        ledger.block(ledger.batch(call), veto, *ledger.votes(call, reject=" ".join(ledger.epoch.ids)))
+        statuses.append(ApprovalStatus("prop-0005", Decision.REJECTED, ledger.certificate(5).decode()))
+    approvals = Approvals(Mock(call_once=AsyncMock(side_effect=statuses)), genuine.genesis)
+    assert asyncio.run(approvals.request(genuine.reviewed(request), genuine.epoch)).reasons["@anna"] == "Ask Kim"
 
 
 def test_rejection_error_with_many_approvers_is_bounded() -> None:
