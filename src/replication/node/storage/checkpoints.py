@@ -146,7 +146,7 @@ class _Builder:
     def _add_record(self, finished: FinishedProposal) -> None:
         store = self._store
         earlier = store.record(finished.number)
-        part = earlier.part if earlier else quotas.pools(quotas.payer(store.proposal_of(finished.entry))[-1])[-1]
+        part = earlier.part if earlier else quotas.owner(quotas.payer(store.proposal_of(finished.entry))[-1])
         is_needed = finished.number in self._in_force or self._is_redeemable(finished)
         is_kept = is_needed and (earlier is None or earlier.is_kept)
         record = ProposalRecord(Raw(encode(finished)), part, is_kept)

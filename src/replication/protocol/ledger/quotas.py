@@ -77,6 +77,9 @@ _APPROVERS: Final = "(approvers)"
 MAX_PARTIES: Final = 4096
 """The number of keys in `State.charged_bytes` above which the smallest parties are forgotten."""
 
+MAX_LISTED_CLIENTS: Final = 32
+"""The number of clients for which a checkpoint can state an exact refund. See `refundable`."""
+
 # ------------------------------------------------------------------------------------------------------------ payers
 
 
@@ -203,6 +206,11 @@ def pools(key: str) -> Payer:
     return path(voter, part, *key.split(" ")[2:4]) if part is Part.RESERVE else path(voter, part)
 
 
+def owner(key: str) -> str:
+    """Return the level of a key that pays for what survives a checkpoint: a share's client, or a reserve's group."""
+    return " ".join(key.split(" ")[:3]) if split_key(key)[1] is Part.SHARE else pools(key)[-1]
+
+
 def describe(who: Payer) -> str:
     """Return the name of a payer's quota for a message, such as "the quota of alice in the share of voter node-1"."""
     voter, part, *names = (name for name in who[-1].split(" ") if name not in (_OPERATOR, _OTHER, _CLIENTS))
@@ -302,25 +310,37 @@ def forget_small_parties(state: State) -> None:
 
 
 def refundable(state: State, surviving: Mapping[str, int]) -> dict[str, int]:
-    """Return the bytes that a checkpoint frees in each of the `pools`, given what stays charged to each key."""
+    """Return the bytes that a checkpoint frees in each of the `pools`, given what stays charged to each key.
+
+    The result also lists the clients that keep an eighth of a share. Otherwise, each checkpoint would move a part of
+    their bytes to the other clients, until those have no room.
+    """
     kept = Counter[str]()
     for key, size in surviving.items():
-        kept.update(dict.fromkeys(pools(key), size))
-    return {key: max(0, size - kept[key]) for key, size in state.charged_bytes.items() if key in pools(key)}
+        kept.update(dict.fromkeys((*pools(key), owner(key)), size))
+    share = nominal_size(state.epoch.rules.audit_log_mib, state.epoch.n, Part.SHARE)
+    large = sorted((size, key) for key, size in kept.items() if 8 * size >= share and key not in pools(key))
+    listed = {key for _, key in large[-MAX_LISTED_CLIENTS:]}
+    return {
+        key: max(0, size - kept[key]) for key, size in state.charged_bytes.items() if key in listed or key in pools(key)
+    }
 
 
 def refund(state: State, freed: Mapping[str, int]) -> None:
     """Return the space that a checkpoint frees, which is given as `refundable` computes it.
 
-    The parties within a pool get the same fraction back, so a checkpoint needs no list of them. A party that has less
-    than a page left is forgotten.
+    The parties that the checkpoint does not list share the rest of their pool's refund in proportion. A party that has
+    less than a page left is forgotten.
     """
     before = state.charged_bytes
+    listed = [key for key in before if key in freed and key not in pools(key)]
     charged = {}
     for key, size in before.items():
-        pool = pools(key)[-1]
-        total = before.get(pool, 0)
-        left = size * max(0, total - freed.get(pool, 0)) // max(1, total)
+        pool = owner(key) if owner(key) in listed else pools(key)[-1]
+        apart = [client for client in listed if key != pool and client.startswith(f"{pool} ")]
+        total = before.get(pool, 0) - sum(before[client] for client in apart)
+        returned = max(0, freed.get(pool, 0) - sum(freed[client] for client in apart))
+        left = size * max(0, total - returned) // max(1, total)
         if left >= (1 if key == pool else sizes.PAGE_BYTES):
             charged[key] = left
     state.charged_bytes = charged

@@ -276,7 +276,7 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
         head: The hash of the last of those entries.
         state: The SHA-256 of the state's content (see `protocol.verify.checkpoint`).
         length: The size of the state in bytes.
-        freed: The bytes that each share, reserve and group of a reserve gets back (see
+        freed: The bytes that each share, reserve, group of a reserve and large client gets back (see
             `protocol.ledger.quotas.refundable`).
         time_ms: The time of that block.
     """

@@ -72,7 +72,7 @@ class ProposalRecord(TaggedStruct, frozen=True, tag="proposalrecord"):
 
     Attributes:
         summary: The facts that the ledger needs to check later commands (`protocol.ledger.state.FinishedProposal`).
-        part: The share, or the group of a reserve, to which the record stays charged.
+        part: The share with its client, or the group of a reserve, to which the record stays charged.
         is_kept: Whether the state also has the proposal's audit entries.
     """
 

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, new_store, prepare
-from tests.support.protocol.ledger_builder import LedgerBuilder, grown_ledger
+from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder, grown_ledger
+from tests.support.protocol.limits import agreed, charge, submit
 
 from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS, LOCAL_OPERATOR, MAX_TEXT
@@ -181,6 +182,21 @@ def test_checkpoint_shrinks_the_file_and_keeps_the_rest_charged(builder: LedgerB
     stored, charged = size_of(builder.store) - fixed, quotas.usage(builder.store.state)["m1 share"]
     assert stored <= charged
     assert not is_rejected or (stored < before[0] // 6 and charged < before[1] // 6)
+
+
+def test_records_of_a_flood_are_not_charged_to_another_client() -> None:
+    builder = LedgerBuilder(1, rules=dataclasses.replace(OPEN_ENDED, audit_log_mib=2))
+    for _ in range(3):
+        for _ in range(30):
+            requests = (builder.request(f"agent-{number}", enforcer="thief") for number in range(8))
+            builder.block(builder.batch(*(builder.pending_call(item, withdrawal_key="secret") for item in requests)))
+        for _ in range(10):
+            assert submit(builder, agreed(builder, charge(1), enforcer="victim")) == ""
+        archive_all(builder)
+    charged = builder.store.state.charged_bytes
+    assert charged.get("m1 share victim", 0) < 30_000  # The builder proposes its checkpoints from this share.
+    assert charged["m1 share"] - 50_000 < charged["m1 share thief"] <= charged["m1 share"]
+    check_archive(builder)
 
 
 def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: LedgerBuilder) -> None:
