@@ -15,9 +15,9 @@ proves one decision with its audit entry, the Merkle path to a signed header, an
 counts again. An exported audit log is replayed entry by entry. A failed check raises
 `replication.errors.VerificationError`.
 
-**Limits.** A quorum of retired keys can forge history within its own epoch. A verifier that knows a later epoch
-(`EpochChain`) rejects the forgery, but a verifier with only the genesis file cannot detect it, so destroy keys after
-you replace them. A truncated audit log also verifies, so compare its head with those of several nodes.
+**Limits.** A quorum of retired keys can forge history within its own epoch, so destroy keys after you replace them.
+A verifier that knows a later epoch (`EpochChain`) rejects only the forged blocks that follow the epoch's end.
+A truncated audit log also verifies, so compare its head with those of several nodes.
 
 **Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature
 checks with the nodes, but no rules.

@@ -178,14 +178,14 @@ class Deployment:
         with ThreadPoolExecutor() as pool:
             return list(pool.map(action, (self.voters[name] for name in names)))
 
-    def approve(self, proposal: str, heading: str, block: int) -> None:
+    def approve(self, proposal: str, heading: str, block: int, voters: Sequence[str] = VOTERS[:3]) -> None:
         """Approve a proposal at three voters, with a block of the guide."""
 
         def vote(voter: Administrator) -> Steps:
             wait_until(lambda: voter.acp(f"show {proposal}"), f"{voter.namespace} has {proposal}")
             return voter.follow(heading, block, PROPOSAL=proposal)
 
-        self.each_voter(vote, VOTERS[:3])
+        self.each_voter(vote, voters)
 
     def release(self) -> None:
         """Release the agent, and restart it."""
@@ -586,17 +586,21 @@ def test_executor_after_a_termination_removes_the_pod_and_submits_a_receipt(depl
     wait_until(lambda: voter.acp(f"show {termination}")["status"] == "executed", "the receipt is in the audit log")
 
 
-def test_voter_whose_volume_is_lost_is_replaced_with_one_command_and_the_votes(deployment: Deployment) -> None:
-    lost = deployment.voters["node-4"]
+@pytest.mark.parametrize("name", ["node-1", "node-4"], ids=["first key", "lost volume"])
+def test_voter_without_its_volume_is_replaced_with_one_command_and_the_votes(deployment: Deployment, name: str) -> None:
+    lost = deployment.voters[name]
 
     def logged(pattern: str) -> str:
         read = "kubectl logs acp-node-1 --container join"
         return wait_until(lambda: re.search(pattern, lost.run(read).stdout), f"the log has {pattern}", 300)[0]
 
-    lost.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
-    command = logged(r"acp admin issuer readmit node-4 --key \w+")
+    if name == "node-1":
+        lost.follow("Replace the first key", page=CLUSTER_GUIDE)
+    else:
+        lost.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
+    command = logged(rf"acp admin issuer readmit {name} --key \w+")
     deployment.issuer.run(f"kubectl exec acp-issuer-0 -- {command}")
-    deployment.approve(logged(PROPOSAL_ID), "Add the executor", 2)
+    deployment.approve(logged(PROPOSAL_ID), "Add the executor", 2, [voter for voter in VOTERS if voter != name])
     lost.run("kubectl wait --for condition=Ready pod/acp-node-1 --timeout 4m")
 
     assert len({voter["policy"]["digest"] for voter in lost.acp("status")["voters"]}) == 1

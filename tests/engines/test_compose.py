@@ -108,10 +108,13 @@ class Team:
     def add_voter(self, host: Host, token: str, voters: Sequence[Host]) -> None:
         copy(self.first, host, "config")
         write_env(host, VOTER_ENV.replace("node-2", f"node-{self.voters.index(host) + 1}"), [token])
+        self.start_voter(host, voters)
+
+    def start_voter(self, host: Host, voters: Sequence[Host]) -> None:
         hosts = {"On the new host": [host], "On the voters' hosts": voters}
         log = self.guide.run(ADD_VOTERS, blocks=[1], hosts=hosts)
         proposal = log.find(r"proposed it as (prop-\d+)")
-        assert log.find(r"Key: (\S+)") in compose(self.first, f"exec node acp show {proposal}")
+        assert log.find(r"Key: (\S+)") in compose(voters[0], f"exec node acp show {proposal}")
         self.guide.run(ADD_VOTERS, blocks=[2], hosts=hosts, env={"PROPOSAL": proposal})
         wait_until_ready(host)
 
@@ -237,6 +240,21 @@ def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
     lab.point(CONSOLE, team.other)
     assert set(compose(team.first, "config --services").split()) == {"setup", "issuer", "node", "backup", "sidecar"}
     team.review(team.other)
+
+
+def test_first_key_is_destroyed_and_replaced(team: Team) -> None:
+    doctor = "exec node acp doctor --json"
+    assert "was the only voter" in compose(team.first, doctor, check=False)
+    with probe(team.first) as calls:
+        team.guide.run("8. Replace the first key")
+        assert (
+            team.first.output("find /var/lib/docker/volumes /var/backups/acp -name signing.pem -o -name '*.backup'")
+            == ""
+        )
+        team.start_voter(team.first, team.voters[1:])
+        calls.wait_for_grants(2)
+    assert calls.refusals == []
+    assert "was the only voter" not in compose(team.first, doctor, check=False)
 
 
 def test_quarantine_needs_votes_from_the_nodes_containers(team: Team) -> None:

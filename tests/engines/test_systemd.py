@@ -346,6 +346,24 @@ def test_grown_cluster_without_its_first_host_works_for_five_minutes_and_after_r
     wait_until_healthy(deployment.nodes)
 
 
+def test_first_key_is_destroyed_and_replaced(deployment: Deployment, probe: PermitProbe) -> None:
+    first, *others = deployment.nodes
+    doctor = "runuser -u acp -- acp doctor --json --node-dir /var/lib/acp/node-1"
+    assert "was the only voter" in first.run(doctor, check=False).stdout
+    deployment.guide("deploy.md").run("11. Replace the first key")
+    assert first.output("find /var/lib/acp /var/backups/acp -name signing.pem -o -name '*.backup'") == ""
+
+    guide = deployment.guide("membership.md")
+    token = guide.run(REPLACE, blocks=[0], env={"NAME": "node-1"}).find(TOKEN)
+    joined = guide.run(REPLACE, blocks=[1], hosts={"On the voter's host": [first]}, replace=pasting(token))
+    variables = {"PROPOSAL": joined.find(PROPOSAL)}
+    guide.run(REPLACE, blocks=[2], hosts={"On three voters' hosts": others}, env=variables, stdin="y\n")
+    wait_until_healthy(deployment.nodes)
+    assert "was the only voter" not in first.run(doctor, check=False).stdout
+    assert len({voter["policy"]["digest"] for voter in acp(first, "status")["voters"]}) == 1
+    first.run("systemctl start acp-backup@node-1")
+
+
 def test_grown_cluster_with_a_second_approvers_key_file_satisfies_the_doctor(deployment: Deployment) -> None:
     host = deployment.nodes[1]
     doctor = "runuser -u acp -- acp doctor --node-dir /var/lib/acp/node-2"

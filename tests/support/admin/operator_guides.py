@@ -28,6 +28,7 @@ ENGINE_SECTIONS: Final = {
         "8. Add three voters",
         "9. Move the console and the issuer",
         "10. Join an agent host",
+        "11. Replace the first key",
         "Add an executor",
     ),
     "membership.md": ("Add a voter", "Replace a voter"),

@@ -242,7 +242,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
             yield note(
                 f"{voter.id} still has the key with which it was the only voter: that key alone can forge a decision "
                 "certificate, or a history for a new node",
-                f"Replace the key with acp admin issuer token node {voter.id} --replace, and destroy its backups.",
+                "Replace the first key, and destroy its backups, as operate/deploy.md describes.",
             )
     keys = {
         f"{f'the tool {table} of ' if table else ''}{_name_files(file.agents)} (group {followed.group})"

@@ -62,7 +62,7 @@ def verify(
         Path | None,
         (
             "Gate directory or newer decision certificate from which to learn about later membership changes. "
-            "Signatures by keys that have since been retired are then rejected."
+            "Retired keys then count only for the blocks of their own epochs."
         ),
         "PATH",
     ] = None,
@@ -74,7 +74,7 @@ def verify(
     an export are included.
 
     The genesis file alone cannot show that a key has been retired, so an attacker who steals a quorum of retired keys
-    can forge a certificate. Use --epochs to reject retired keys.
+    can forge a certificate. With --epochs, only a forgery that claims a block of their own epoch passes.
 
     Examples:
         acp verify decision.json --genesis genesis.json
