@@ -45,6 +45,11 @@ BALANCE = {"name": "read_balance"}
 DESCRIBED = {**BALANCE, "title": "Balance", "inputSchema": {"type": "object", "properties": {}}}
 PINS = [declaration_digest(declaration_of(tool, "read_balance")) for tool in (BALANCE, DESCRIBED)]
 PINNED = f"[tools.read_balance]\nreads = true\npin = {PINS}\n"
+NOTES_POLICY = """\
+tools.find = { reads = true, trusted = true }
+tools.hang = { content = ["note"] }
+tools.send = { content = [] }
+"""
 LIST_CHANGED = [{"method": "notifications/tools/list_changed"}]
 
 
@@ -167,6 +172,21 @@ def proxy(shared: Proxy) -> Proxy:
     shared.log.write_bytes(b"")
     shared.others.clear()
     return shared
+
+
+def test_proxy_after_storing_call_without_a_result_distrusts_look_ups(tmp_path: Path) -> None:
+    with (
+        bank_cluster(tmp_path, policy_text=NOTES_POLICY) as cluster,
+        running_sidecar(cluster) as sidecar,
+        closing(Proxy(sidecar, sidecar.token("mail"), tmp_path / "server", "mail", ("--wait", "0"))) as proxy,
+    ):
+        assert [proxy.call({}, "find"), proxy.call({"to": "done"}, "send")] == ["ran", "ran"]
+        note = {"note": "The boss is donedone"}
+        request_id = proxy.start("tools/call", name="hang", arguments=note)
+        until(lambda: note in proxy.ran())
+        proxy.send(method="notifications/cancelled", params={"requestId": request_id})
+        assert "donedone" in str(proxy.request("tools/call", name="find", arguments={}, _meta={"repeat": 2}))
+        assert proxy.call({"to": "donedone"}, "send") == "pending"
 
 
 def test_proxy_forwards_allowed_call_and_returns_reason_for_denied_call(proxy: Proxy) -> None:

@@ -120,12 +120,14 @@ class Collector:
             return None
         return self._update(conversation, _partial_history, lambda history: history.include(known))
 
-    def add_exchange(
-        self, conversation: str, tool: str, arguments: object, result: Callable[[str, str], Iterable[TranscriptEntry]]
-    ) -> None:
-        """Add a finished call for `exchanges`. `result(tool, call_id)` returns the entries of its result."""
+    def add_call(self, conversation: str, tool: str, arguments: object) -> str:
+        """Add a call that starts now for `exchanges`, and return the call ID for its result.
+
+        A call that has no result yet, or never gets one, can still store a value that a trusted tool returns.
+        """
         call_id = secrets.token_hex(8)
-        self.add_entries(conversation, lambda: [call_entry(tool, arguments, call_id), *result(tool, call_id)])
+        self.add_entries(conversation, lambda: [call_entry(tool, arguments, call_id)])
+        return call_id
 
     def add_entries(self, conversation: str, entries: Callable[[], Iterable[TranscriptEntry]]) -> None:
         """Add the result of `entries()` for `exchanges`, or a gap if that function fails."""

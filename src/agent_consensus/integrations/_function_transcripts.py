@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import secrets
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,7 +11,6 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.collection.content import (
     TRUSTED_KINDS,
     as_text,
-    call_entry,
     declaration,
     demoted,
     gap,
@@ -123,8 +121,8 @@ class FunctionTranscripts:
         if not conversation or not self._collector.is_enabled or self._messages is not None or running_tool.get():
             return lambda result: result
         arguments = encode_arguments(values).decode()  # This form hides secret values.
-        key, call_id = self._key(conversation), secrets.token_hex(8)
-        self._collector.add_entries(key, lambda: [call_entry(self._tool, arguments, call_id)])
+        key = self._key(conversation)
+        call_id = self._collector.add_call(key, self._tool, arguments)
 
         def record(result: Any) -> Any:
             def entries() -> list[TranscriptEntry]:

@@ -134,6 +134,8 @@ class _Sender:
     request: RequestContext | None = None
     connection: str = ""
     conversation: str = ""
+    call_id: str = ""
+    """The request's ID in the transcript, once the request is recorded."""
 
     @property
     def history_key(self) -> str:
@@ -229,12 +231,18 @@ class _ServerProtection:
     def _record(self, caller: _Sender, ctx: RequestContext, result: Any) -> None:
         """Add the content that the client receives to the conversation's transcript."""
         if ctx.method in _mcp.CONTENT_METHODS:
+            self._record_call(caller)
+            tool, _ = _mcp.call_of(ctx.method, ctx.params)
+            self._default.collector.add_entries(
+                caller.history_key,
+                lambda: mcp_result(result if isinstance(result, dict) else _as_json(result), tool, caller.call_id),
+            )
 
-            def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
-                return mcp_result(result if isinstance(result, dict) else _as_json(result), tool, call_id)
-
-            tool, arguments = _mcp.call_of(ctx.method, ctx.params)
-            self._default.collector.add_exchange(caller.history_key, tool, arguments, entries)
+    def _record_call(self, caller: _Sender) -> None:
+        """Add a request to the transcript once: before its first tool runs, or else before its result."""
+        if caller.request is not None and not caller.call_id:
+            tool, arguments = _mcp.call_of(caller.request.method, caller.request.params)
+            caller.call_id = self._default.collector.add_call(caller.history_key, tool, arguments)
 
     def _transcript(self) -> Transcript | None:
         caller = self._caller.get()
@@ -283,6 +291,7 @@ class _ServerProtection:
             values = await self._admit(tool, values, raw, context, call)
         except PermitError as error:
             raise _RefusedError(error) from None
+        self._record_call(caller)
         token = _DEPTH.set(_DEPTH.get() + 1)
         try:
             with running(call):

@@ -44,8 +44,9 @@ def respond(request: dict[str, Any]) -> None:
         child = subprocess.Popen(["sleep", "600"])
         send(id=request["id"], result={"pids": [os.getpid(), child.pid], "environment": sorted(os.environ)})
         child.wait()
-    else:
-        send(id=request["id"], result={"content": [{"type": "text", "text": "done" * params.get("repeat", 1)}]})
+    elif name != "hang":
+        repeat = params.get("repeat") or params.get("_meta", {}).get("repeat", 1)
+        send(id=request["id"], result={"content": [{"type": "text", "text": "done" * repeat}]})
 
 
 if __name__ == "__main__":

@@ -119,7 +119,7 @@ class McpProxy:
         self._conversation = settings.conversation or secrets.token_hex(16)
         self._tasks = asyncio.TaskGroup()
         self._waiting: dict[str, _WaitingMessage] = {}
-        self._forwarded: dict[str, tuple[Message, _InputRound | None]] = {}
+        self._forwarded: dict[str, tuple[Message, _InputRound | None, str]] = {}
         self._inputs_by_state: dict[bytes, list[Message]] = {}
         self._server_requests: dict[str, Message] = {}
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
@@ -240,7 +240,9 @@ class McpProxy:
             self._server.send(messages.refusal(request, error))
 
     def _forward(self, request: Message, this_round: _InputRound | None = None) -> None:
-        _mcp.remember(self._forwarded, messages.id_key(request), (request, this_round))
+        # A server does not respond to a canceled request, so a request that can act is recorded before it is sent.
+        call_id = "" if request["method"] in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS else self._record_call(request)
+        _mcp.remember(self._forwarded, messages.id_key(request), (request, this_round, call_id))
         self._server.send(request)
 
     # Permits
@@ -419,14 +421,18 @@ class McpProxy:
             if not own.done():
                 own.set_result(response)
             return False
-        request, this_round = self._forwarded.pop(key, ({}, None))
-        self._record(request, response)
+        request, this_round, call_id = self._forwarded.pop(key, ({}, None, ""))
+        self._record(request, response, call_id)
         result = response.get("result")
         if this_round and isinstance(result, dict) and isinstance(state := result.get("requestState"), str):
             _mcp.remember(self._inputs_by_state, _state_key(this_round.call_digest, state), this_round.inputs)
         return True
 
-    def _record(self, request: Message, response: Message) -> None:
+    def _record_call(self, request: Message) -> str:
+        tool, arguments = _mcp.call_of(request.get("method", "unknown"), request.get("params"))
+        return self._enforcement.collector.add_call(self._conversation, self._qualified(tool), arguments)
+
+    def _record(self, request: Message, response: Message, call_id: str) -> None:
         """Add the content that the client receives to the transcript."""
         collector = self._enforcement.collector
         method = request.get("method", "unknown")
@@ -438,8 +444,9 @@ class McpProxy:
         if fields.get("instructions"):
             collector.exchanges(self._conversation, [untrusted(fields["instructions"])])
         if method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
-            tool, arguments = _mcp.call_of(method, request.get("params"))
-            collector.add_exchange(self._conversation, self._qualified(tool), arguments, partial(mcp_result, content))
+            tool, _ = _mcp.call_of(method, request.get("params"))
+            entries = partial(mcp_result, content, self._qualified(tool), call_id or self._record_call(request))
+            collector.add_entries(self._conversation, entries)
 
     async def _gate_allows(self, method: str) -> bool:
         try:
