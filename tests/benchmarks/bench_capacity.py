@@ -41,7 +41,7 @@ def main() -> None:
     builder.block(after_ms=DAY_MS)
     archive_all(builder)
     kept = quotas.usage(builder.store.state)["m1 share"] // CALLS
-    print(f"After an archive, a call that a limit can still count is charged {kept:,} bytes.")
+    print(f"After an archive, the short record of a review is charged {kept:,} bytes.")
 
 
 if __name__ == "__main__":
