@@ -48,6 +48,7 @@ HEALTH_CHECKS: Final = "*healthz"
 
 _BROWSER_HEADERS: Final = frozenset({b"origin", b"sec-fetch-site"})
 _GATEWAY_HEADERS: Final = frozenset({b"x-forwarded-uri", b"x-forwarded-method", b"x-original-uri", b"x-original-url"})
+_LENGTH_HEADERS: Final = frozenset({b"content-length", b"transfer-encoding"})
 _REFUSALS: Final = {
     HTTPStatus.BAD_REQUEST: error_response(
         InvalidToolCallError("the request is not valid HTTP/1.1, or has too many headers or tiny chunks")
@@ -213,7 +214,7 @@ class SidecarServer:
 
 async def _send_response(exchange: _ServedRequest, response: AdapterResponse, receive: Receive, send: Send) -> None:
     # The server discards the unread rest of a refused request, but these headers make it unclear where that rest ends.
-    is_unclear = b"expect" in exchange.headers or b"transfer-encoding" in exchange.headers
+    is_unclear = b"expect" in exchange.headers or exchange.headers.keys() >= _LENGTH_HEADERS
     headers = [
         (b"Content-Type", b"application/json"),
         (b"Content-Length", b"%d" % len(response.body)),
@@ -231,7 +232,7 @@ async def _send_response(exchange: _ServedRequest, response: AdapterResponse, re
 
 
 def _require_clear_length(headers: Mapping[bytes, bytes]) -> None:
-    if b"content-length" in headers and b"transfer-encoding" in headers:
+    if headers.keys() >= _LENGTH_HEADERS:
         raise InvalidToolCallError("a request must not have both Content-Length and Transfer-Encoding")
     _require_small_body(int(headers.get(b"content-length", 0)))
 

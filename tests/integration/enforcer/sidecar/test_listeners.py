@@ -209,7 +209,9 @@ def test_request_inside_the_body_of_a_refused_request_is_not_served(host: Host, 
 
 
 def test_refusal_reaches_a_client_that_first_sends_its_whole_body(host: Host) -> None:
-    assert ask(host.shared, "/v1/permit", bytes(MAX_BODY_BYTES), "Connection: close").status == 401
+    body = bytes(MAX_BODY_BYTES)
+    assert ask(host.shared, "/v1/permit", body, "Connection: close").status == 401
+    assert exchange(host.shared, CHUNKED + b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)).status == 401
 
 
 def test_server_supports_chunks_continue_and_pipelining(host: Host) -> None:
