@@ -8,7 +8,6 @@ websockets, are never used.
 from __future__ import annotations
 
 import asyncio
-import re
 import socket
 import ssl
 from collections import OrderedDict
@@ -19,6 +18,7 @@ from http import HTTPStatus
 from typing import Any, Final, cast
 
 import h11
+from h11._receivebuffer import ReceiveBuffer
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
@@ -29,7 +29,7 @@ MAX_HEAD_BYTES: Final = 32 * 1024
 """The maximum size of an unfinished head, and of the requests that a client sends ahead of a response."""
 
 MAX_HEADERS: Final = 128
-"""The maximum number of headers in a request. Each takes hundreds of bytes of memory, however short it is."""
+"""The maximum number of headers, or of trailers. Each takes hundreds of bytes of memory, however short it is."""
 
 READ_BYTES: Final = 16 * 1024
 """The most that is read from a connection in one turn."""
@@ -42,8 +42,6 @@ TRANSFER_SECONDS: Final = 60.0
 
 STOP_SECONDS: Final = 1.0
 """The grace period for running requests at shutdown. It is limited because event streams never end by themselves."""
-
-_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -78,6 +76,16 @@ class _Shared:
             del self.queues[client]
 
 
+class _Buffer(ReceiveBuffer):
+    """The buffer from which h11 takes both heads and trailers. No public interface shows where trailers begin."""
+
+    def maybe_extract_lines(self) -> list[bytearray] | None:
+        lines = super().maybe_extract_lines()
+        if lines and len(lines) - 1 > MAX_HEADERS:  # A head begins with the request line.
+            raise h11.RemoteProtocolError("the request has too many headers")
+        return lines
+
+
 class _Parser(h11.Connection):
     """An h11 connection that refuses the requests which are slow to parse."""
 
@@ -85,11 +93,14 @@ class _Parser(h11.Connection):
     """The number of events in this turn."""
     _head = b""
 
+    def __init__(self) -> None:
+        super().__init__(h11.SERVER, MAX_HEAD_BYTES)
+        self._receive_buffer = _Buffer()
+
     def next_event(self) -> Any:
         self.events += 1
-        head = _END_OF_HEAD.split(self.trailing_data[0], 1)[0] if self.their_state is h11.IDLE else b""
-        if self.events > MAX_EVENTS or head.count(b"\n") > MAX_HEADERS:
-            raise h11.RemoteProtocolError("the request has too many chunks or headers")
+        if self.events > MAX_EVENTS:
+            raise h11.RemoteProtocolError("the request has too many chunks")
         return super().next_event()
 
     def send(self, event: h11.Event) -> Any:
@@ -108,7 +119,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
 
     def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: AcceptedConnection) -> None:
         super().__init__(config, state, {"connection": connection})
-        self.conn: _Parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
+        self.conn: _Parser = _Parser()
         self._shared = shared
         self._connection = connection
         self._queue = OrderedDict[_Protocol, None]()
