@@ -19,6 +19,7 @@ import ssl
 import subprocess
 import sys
 import time
+import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -369,9 +370,13 @@ async def stream(attacker: Attacker, bodies: Callable[[Attacker], AsyncIterator[
     hello = attacker.hello(name)
 
     async def everything() -> AsyncIterator[bytes]:
-        async for body in bodies(attacker):
-            attacker.answers["SENT"] += 1
-            yield body
+        try:
+            async for body in bodies(attacker):
+                attacker.answers["SENT"] += 1
+                yield body
+        except Exception:
+            traceback.print_exc()  # gRPC would only cancel the call, and hide the cause.
+            raise
 
     while True:
         async with attacker.channel("voter") as channel:
