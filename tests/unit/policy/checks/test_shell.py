@@ -309,7 +309,7 @@ def test_shell_character_outside_ascii_keeps_denial(character: str) -> None:
 
 def test_shell_parser_receives_only_ascii() -> None:
     # Whether another character crashes the scanner depends on the memory layout, so the input itself is checked.
-    assert _parse("echo {\U000e0001".encode()).text.isascii()  # type: ignore[union-attr]
+    assert _parse("echo é \U000e0001".encode()).text.isascii()  # type: ignore[union-attr]
 
 
 def test_shell_end_marker_outside_ascii_needs_review() -> None:
