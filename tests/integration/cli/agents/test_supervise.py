@@ -61,7 +61,8 @@ Each signal has its own timer, because SIGSTOP discards a pending SIGCONT, which
 
 STALLS = {
     "terminal": "import termios; termios.tcflow(2, termios.TCOOFF)",
-    "pipe": "import fcntl, os; os.write(2, bytes(fcntl.fcntl(2, fcntl.F_GETPIPE_SZ)))",
+    # 1032 is Linux's F_GETPIPE_SZ, which conda's Python 3.11.0 lacks.
+    "pipe": "import fcntl, os; os.write(2, bytes(fcntl.fcntl(2, 1032)))",
 }
 """Programs that make the next write to standard error block."""
 
