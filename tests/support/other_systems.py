@@ -23,6 +23,7 @@ def imitate(system: str) -> str:
 import asyncio, functools, os, shutil, signal, socket, sys, time, urllib.request, uuid, zoneinfo
 
 socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)  # For the event loop itself.
+asyncio.new_event_loop().close()  # Python 3.14 chooses the kind of event loop on first use.
 sys.platform = {system!r}
 for name in {missing}:
     module, _, attribute = name.partition(".")
