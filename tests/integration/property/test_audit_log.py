@@ -30,6 +30,7 @@ from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.calls import charge_error
 from replication.protocol.ledger.state import OpenProposal, State
 from replication.protocol.ledger.validate import check_command
 from replication.protocol.ordering.application import Body
@@ -407,6 +408,7 @@ def test_nodes_that_prune_at_any_time_or_start_from_a_checkpoint_agree(seed: int
 @given(seeds)
 @example(451)  # An early vote repeats a committed vote.
 @example(530)  # An approver who has revoked a grant is removed.
+@example(31613)  # A clock repair follows a charged call.
 @FEW
 def test_final_outcome_of_command_never_changes(seed: int) -> None:
     """A permanently rejected item stays rejected, and an accepted item stays accepted."""
@@ -432,6 +434,10 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
         approver = record.approver if isinstance(record, Approval | RevokeGrant) else ""
         if state.approvers.get(approver) != approvers.get(approver):
             continue  # A statement ends when its device is removed.
+        if isinstance(record, ChargeRequest) and command.epoch < state.epoch.repaired:
+            # A clock repair makes the ledger forget the charged requests, so their verdicts must be unusable.
+            assert "not of the current epoch" in charge_error(record, state.epoch)
+            continue
         if isinstance(record, VerdictRoot | AddDevice | RemoveDevice):
             # Only the newest record is remembered, so an older one is not recognized as a duplicate. It still has no
             # effect.
