@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import lzma
 import shutil
@@ -10,10 +11,13 @@ from pathlib import Path
 
 import pytest
 from tests.support.compatibility import broken_api, broken_formats
+from tests.support.protocol.checkpoints import prepare
 from tests.support.real_cluster import run_acp
-from tests.support.release import FORMATS, RELEASES, VOTER
+from tests.support.release import FORMATS, PASSPHRASE, RELEASES, VOTER
 
 from replication import __version__
+from replication._util.codec import decode
+from replication.admin.hosts.backups import replayed, restore
 from replication.cli.common.main import ExitCode
 from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import VerificationError
@@ -21,17 +25,37 @@ from replication.node.core import Core
 from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.node.permits.verdicts.verdict_search import VerdictQuery, search
 from replication.node.setup.config import read_config
-from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import Store
+from replication.node.setup.directory import NodeDirectory, check_node_dir
+from replication.node.storage.archives import list_archives
+from replication.node.storage.database import Section, Store
+from replication.node.storage.proofs import export_lines
 from replication.node.storage.scrubber import scrub
+from replication.policy.file.loading import read_policy
+from replication.policy.file.policy import validate_policy
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.totals import Totals
+from replication.protocol.schema.records import AMOUNT_UNIT
 from replication.protocol.schema.status_list import Approver, Hold, PendingAction
+from replication.protocol.verify.epochs import EpochProof
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
 
 OBSOLETE = RELEASES.parent / "obsolete" / "0.3.0"
 """Files of the last release with protocol version 1. The export has only its first lines."""
+
+
+def unpack(source: Path, target: Path) -> None:
+    for file in source.glob("*.xz"):
+        (target / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
+
+
+@pytest.fixture(params=sorted(RELEASES.iterdir()), ids=lambda release: release.name)
+def history(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Return an unpacked copy of the files that `record_history` saved with a release."""
+    directory = shutil.copytree(request.param / "history", tmp_path / "history")
+    unpack(directory, directory)
+    return Path(directory)
 
 
 def test_current_release_has_sample_node_directory_and_changelog_entry() -> None:
@@ -47,8 +71,7 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
     assert verify_certificate((node_dir / "certificate.json").read_bytes(), genesis).evidence == {"score": 0.97}
     exported = verify_export((node_dir / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)
 
-    for file in node_dir.glob("*.xz"):
-        (tmp_path / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
+    unpack(node_dir, tmp_path)
     VerdictLog(tmp_path / "verdicts.db").close()
     page = search(tmp_path / "verdicts.db", VerdictQuery(9, tool="pay"))
     assert [stored.verdict.agent for stored in page.verdicts] == ["agent-9"]
@@ -74,6 +97,43 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
         core.start(state.time_ms)
         assert core.replica.view == state.recorded_view > 0
         assert core.replica.hard_state.commit is not None
+
+
+def test_database_and_archive_of_each_release_verify_as_one_audit_log(history: Path) -> None:
+    genesis = load_genesis(history / "genesis.json")
+    [archive] = list_archives(history)
+    assert verify_certificate((history / "certificate.json").read_bytes(), genesis).authorizes
+    with closing(Store.open(history / "ledger.db", genesis)) as store, gzip.open(archive.path) as archived:
+        state = store.state
+        assert list(scrub(store))
+        report = verify_export([*archived, *export_lines(store, state.height)], genesis)
+
+        assert (store.base.height, report.checkpoint, report.head) == (archive.last, 0, state.head)
+        assert state.epoch.ids == ("node-1", "node-2", "node-3", "node-4")
+        assert state.status_list.get(Hold, "crew-7", "quarantine")
+        assert [grant.agent for grant in state.grants.items] == ["coder"]
+        assert [Totals.of(state).used(key) / AMOUNT_UNIT for key in state.buckets] == [500]
+
+
+def test_blocks_of_each_release_are_executed_again_and_give_the_approved_checkpoint(history: Path) -> None:
+    """A node that computes another state than its older peers stops as soon as they approve a checkpoint."""
+    genesis = load_genesis(history / "genesis.json")
+    with closing(Store.open(history / "ledger.db", genesis)) as store:
+        approved = decode(store.state_line(Section.DECISION) or b"", EpochProof).checkpoint
+    assert approved is not None
+    with replayed(history / "before.backup", genesis, history / "replayed.db") as store:
+        assert prepare(store, approved.height) == approved
+
+
+def test_backup_of_each_release_with_keys_and_a_checkpoint_is_restored(history: Path, tmp_path: Path) -> None:
+    restored = restore(history / "after.backup", tmp_path / VOTER, lambda: PASSPHRASE)
+    node_dir = check_node_dir(tmp_path / VOTER, allow_expired=True).node_dir
+    validate_policy(read_policy(node_dir.policy))
+    with (
+        closing(Store.open(node_dir.ledger, restored.genesis)) as store,
+        closing(Store.open(history / "ledger.db", restored.genesis)) as original,
+    ):
+        assert (store.base.height, store.state.head) == (original.base.height, original.state.head)
 
 
 @pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)

@@ -28,9 +28,9 @@ ARCHIVING_RULES = replace(DEFAULT_RULES, audit_log_mib=64, checkpoint_interval_m
 """Voting rules under which about 50 large proposals make a checkpoint due."""
 
 
-def prepare(store: Store) -> Checkpoint:
-    """Return the checkpoint at a store's last block."""
-    steps = build(store, store.state.height)
+def prepare(store: Store, height: int = 0) -> Checkpoint:
+    """Return the checkpoint at a height, by default that of the store's last block."""
+    steps = build(store, height or store.state.height)
     while True:
         try:
             next(steps)

@@ -2,7 +2,8 @@
 
 The file has each tag, field, type, bound and default, and no name of a class. Renaming a class leaves it unchanged;
 anything that would change which bytes are written or accepted shows as a difference. If that is intended, delete the
-file and run this test: it writes a new one. Released formats may only grow: see tests/integration/test_releases.py.
+file and run this test: it writes a new one. Released formats may only grow (see tests/integration/test_releases.py),
+and those of the nodes may do so only with a new protocol version.
 """
 
 from __future__ import annotations
@@ -19,8 +20,14 @@ from msgspec import NODEFAULT, defstruct, inspect, structs
 
 import replication
 from replication._util.codec import CanonicalStruct, Number, TaggedStruct, encode, type_tag
+from replication._util.limits import PROTOCOL_VERSION
+from replication.protocol.verify.genesis_file import load_genesis
 
 FILE = Path(__file__).parents[3] / "vectors" / "formats.txt"
+RELEASES = FILE.with_name("releases")
+
+NODE_PACKAGES = ("replication.protocol.", "replication.api.", "replication.node.")
+"""The packages that define what voters sign, or hash into something that they sign, such as a checkpoint's state."""
 
 
 def product_types() -> list[type[CanonicalStruct]]:
@@ -88,6 +95,16 @@ def test_wire_formats_match_golden_file() -> None:
         FILE.write_text(description, encoding="utf-8")
         pytest.fail(f"{FILE.name} was regenerated; review the diff and commit it")
     assert FILE.read_text(encoding="utf-8") == description
+
+
+@pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)
+def test_signed_format_that_differs_from_a_release_has_a_newer_protocol_version(release: Path) -> None:
+    """Even an optional field needs a version, because the old nodes of a rolling upgrade cannot parse it."""
+    released = (release / "formats.txt").read_text(encoding="utf-8").strip().split("\n\n")
+    current = formats(*(kind for kind in product_types() if kind.__module__.startswith(NODE_PACKAGES)))
+    changed = [paragraph for paragraph in current.strip().split("\n\n") if paragraph not in released]
+    version = load_genesis(release / "genesis.json").epoch.rules.protocol_version
+    assert not changed or version < PROTOCOL_VERSION, "raise PROTOCOL_VERSION, and enable the change with that version"
 
 
 def test_wire_format_type_tags_are_unique() -> None:
