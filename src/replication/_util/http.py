@@ -23,7 +23,14 @@ from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from replication._util.listener import ANONYMOUS, REQUEST_SECONDS, AcceptedConnection, Listener, connection_limit
+from replication._util.listener import (
+    ANONYMOUS,
+    REQUEST_SECONDS,
+    AcceptedConnection,
+    Listener,
+    connection_limit,
+    isolating_connection,
+)
 
 MAX_HEAD_BYTES: Final = 32 * 1024
 """The maximum size of an unfinished head, and of the requests that a client sends ahead of a response."""
@@ -200,12 +207,14 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
         self._close(HTTPStatus.REQUEST_TIMEOUT if self.conn.our_state is h11.IDLE else None)
 
     def _close(self, status: HTTPStatus | None) -> None:
-        if status and status in self._shared.refusals and not self.transport.is_closing():
+        if self.cycle is not None:  # The application must not continue the response.
+            self.cycle.disconnected = True
+        if self.transport.is_closing():  # On Python 3.11.2, a TLS transport that is closed twice cannot be aborted.
+            return
+        if status and status in self._shared.refusals:
             body = self._shared.refusals[status]
             head = f"HTTP/1.1 {status:d} {status.phrase}\r\nContent-Type: application/json\r\nConnection: close"
             self.transport.write(f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
-        if self.cycle is not None:  # The application must not continue the response.
-            self.cycle.disconnected = True
         self.transport.close()
 
 
@@ -255,7 +264,8 @@ async def serve_http(
             if state.tasks:
                 await asyncio.wait({*state.tasks}, timeout=STOP_SECONDS)
             for open_connection in [*state.connections]:
-                cast("_Protocol", open_connection).timeout_keep_alive_handler()
+                with isolating_connection():
+                    cast("_Protocol", open_connection).timeout_keep_alive_handler()
 
 
 def monitoring_application(

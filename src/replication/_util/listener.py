@@ -29,7 +29,7 @@ from replication._util.addresses import UNIX, split_address, unix_socket_path
 from replication._util.errors import ListenError
 from replication._util.host.descriptors import opened
 from replication._util.host.linux import O_PATH
-from replication._util.logs import LimitedLog
+from replication._util.logs import LimitedLog, describe
 from replication._util.ratelimit import RateLimiter
 
 MAX_CONNECTIONS: Final = 2048
@@ -91,6 +91,7 @@ _REASONS: Final = {
 
 T = TypeVar("T", bound=Hashable)
 _log = logging.getLogger(__name__)
+_failures = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
 
 
 def listen_at(address: str, setting: str) -> socket.socket:
@@ -252,6 +253,19 @@ def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
     return nlargest(count, ranks, key=ranks.__getitem__)
 
 
+@contextmanager
+def isolating_connection() -> Iterator[None]:
+    """Log an exception in the code of one connection, instead of letting it end the server.
+
+    asyncio does this for the callbacks of a protocol. Use it wherever a server's own task calls a protocol or a
+    transport, because a stranger controls the state that those are in.
+    """
+    try:
+        yield
+    except Exception as error:
+        _failures.warning("failed to close a connection: %s", describe(error))
+
+
 @dataclass(slots=True, eq=False)
 class AcceptedConnection:
     """An accepted connection, with the name of its client and the monotonic time of its last use in seconds."""
@@ -272,13 +286,15 @@ class AcceptedConnection:
         self.since = time.monotonic()
 
     def end(self) -> None:
-        """Shut the connection down."""
-        self.before_end()
+        """Shut the connection down, whatever state its protocol and its transport are in."""
+        with isolating_connection():
+            self.before_end()
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
         # A transport that is not reading would miss the shutdown and keep its file descriptor.
         if self.transport is not None:
-            self.transport.abort()
+            with isolating_connection():
+                self.transport.abort()
 
 
 class Listener:

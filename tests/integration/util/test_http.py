@@ -1,19 +1,22 @@
-"""Tests that idle connections cannot lock clients out of an HTTP server."""
+"""Tests that no connection can lock other clients out of an HTTP server, or end the server."""
 
 from __future__ import annotations
 
 import asyncio
+import asyncio.sslproto
 import errno
 import logging
 import socket
 import ssl
 import threading
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.support.protocol.certificates import issue
-from tests.support.served_http import ServedHttp
+from tests.support.served_http import WAIT_SECONDS, ServedHttp
 
 from replication._util import http
 from replication._util import listener as listening
@@ -23,6 +26,7 @@ from replication.protocol.crypto.roles import Role
 
 MAX_CONNECTIONS = 16
 HELLO = b"GET /%s HTTP/1.1\r\nHost: x\r\n\r\n"
+LAST_REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
 
 async def respond(send: Send, body: bytes) -> None:
@@ -45,6 +49,32 @@ async def serve(listener: socket.socket) -> None:
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "REQUEST_SECONDS", 0.1)
     monkeypatch.setattr(listening, "SWEEP_SECONDS", 0.01)
+
+
+@pytest.fixture
+def tls_server(tmp_path: Path) -> Iterator[ServedHttp]:
+    ca = create_ca("monitors")
+    for name, content in zip(("crt", "key"), issue(*ca, "c" * 64, Role.NODE, "node-1"), strict=True):
+        (tmp_path / name).write_bytes(content)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    with ServedHttp(lambda listener: serve_http(application, listener, tls=tls)) as served:
+        yield served
+
+
+def connect_tls(served: ServedHttp) -> ssl.SSLSocket:
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    return client.wrap_socket(served.connect())
+
+
+def abandon_connection(served: ServedHttp, sent: bytes) -> None:
+    """Send bytes over TLS, and then only wait until the server has shut down the TCP connection."""
+    with suppress(ConnectionError, ssl.SSLError), connect_tls(served) as connection:
+        connection.sendall(sent)
+        while socket.socket.recv(connection, 65536):  # This reads below TLS, so it never answers a close_notify.
+            pass
 
 
 def is_open(connection: socket.socket, name: bytes = b"") -> bool:
@@ -81,14 +111,49 @@ def test_http_server_closes_unidentified_idle_connection(sent: bytes) -> None:
 
 
 @pytest.mark.usefixtures("short_timeouts")
-def test_http_server_closes_connection_with_stalled_tls_handshake(tmp_path: Path) -> None:
-    ca = create_ca("monitors")
-    for name, content in zip(("crt", "key"), issue(*ca, "c" * 64, Role.NODE, "node-1"), strict=True):
-        (tmp_path / name).write_bytes(content)
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
-    with ServedHttp(lambda listener: serve_http(application, listener, tls=tls)) as served, served.connect() as silent:
+def test_http_server_closes_connection_with_stalled_tls_handshake(tls_server: ServedHttp) -> None:
+    with tls_server.connect() as silent:
         assert silent.recv(1) == b""
+
+
+@pytest.mark.usefixtures("short_timeouts")
+@pytest.mark.parametrize("sent", [LAST_REQUEST, HELLO % b"", b"no HTTP\r\n\r\n", b"GET / HT"])
+def test_tls_server_ends_a_connection_that_its_client_leaves_open_without_an_error(
+    tls_server: ServedHttp, sent: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A browser does not answer the end of a TLS session, so the server has to end a connection that it has closed.
+
+    On Python 3.11.2, which Debian 12 has, a TLS transport that was closed twice raises in all its methods.
+    """
+    abandon_connection(tls_server, sent)
+    with connect_tls(tls_server) as other:
+        assert is_open(other, b"anna")
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.usefixtures("short_timeouts")
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [
+        *((http._Protocol, name) for name in ("__init__", "connection_made", "parse", "_close", "connection_lost")),
+        *((asyncio.sslproto._SSLProtocolTransport, name) for name in ("write", "close", "abort")),
+    ],
+)
+def test_tls_server_survives_an_exception_at_any_stage_of_a_connection(
+    tls_server: ServedHttp, owner: type, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_failed = threading.Event()
+
+    def fail(*_: object) -> None:
+        has_failed.set()
+        raise AttributeError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, method, fail)
+        abandon_connection(tls_server, HELLO % b"")
+        assert has_failed.wait(WAIT_SECONDS)
+    with connect_tls(tls_server) as other:
+        assert is_open(other, b"anna")
 
 
 def test_http_server_out_of_file_descriptors_logs_once_and_recovers(
