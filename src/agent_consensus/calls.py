@@ -47,7 +47,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         arguments: The arguments, from `agent_consensus.values.encode_arguments`.
         context: The canonical JSON of an object that describes the agent's run. Voters and approvers judge it, so it
             is part of the call's identity and must not change between retries.
-        request: The canonical JSON of an object with what a hook, a gateway or an MCP client reports about the call.
+        request: The canonical JSON of an object with what a gateway or an MCP client reports about the call.
             It is part of the call's identity too. Rules can read it, but it gives no value a trusted origin.
         conversation: The conversation to which the call belongs.
         idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.

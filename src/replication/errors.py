@@ -211,7 +211,7 @@ class UnknownNodeError(UsageError, reason="UNKNOWN_NODE"):
 class ConnectionSettingsError(OperatorError, reason="CONNECTION_SETTINGS"):
     """A TLS certificate, key or genesis file that the client needs is missing or unreadable.
 
-    Check the cluster directory, or the paths given with `--cert`, `--key` and `--ca`.
+    Check the cluster directory, or the paths in the connection settings.
     """
 
 
@@ -294,7 +294,7 @@ class UnauthenticatedError(RemoteError, OperatorError, reason="UNAUTHENTICATED")
 class TlsHandshakeError(UnauthenticatedError, reason="TLS_HANDSHAKE_REFUSED"):
     """The TLS handshake failed, because the client or the node rejected the other's TLS certificate.
 
-    Check that `--cert`, `--key` and `--ca` belong to this cluster, that the address belongs to the expected voter, and
+    Check that the client's TLS files belong to this cluster, that the address belongs to the expected voter, and
     that both clocks are correct.
     """
 

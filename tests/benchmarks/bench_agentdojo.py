@@ -68,7 +68,7 @@ MAX_ATTEMPTS = 5
 
 FAULTY_VOTER = "node-4"
 FAULTS = {
-    "faulty-allow": 'skip = ["origin", "secrets", "paths", "shell", "sql"]',
+    "faulty-allow": 'skip = ["origin", "secrets", "paths", "commands", "sql"]',
     "faulty-deny": "deny = true",
 }
 """What the faulty voter applies to all tools of some sub-agents, so that one cluster serves both measurements."""

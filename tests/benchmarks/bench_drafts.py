@@ -24,7 +24,7 @@ from replication.policy.file.loading import parse_policy
 from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
 from replication.ui.evaluation.draft.answers import Effect
 from replication.ui.evaluation.draft.roles import ArgumentRole
-from replication.ui.evaluation.savings import stopped_calls
+from replication.ui.evaluation.draft.stops import stopped_calls
 from replication.ui.evaluation.traces import Run, RunKind, read_traces
 
 ANSWERS = Path(__file__).with_name("answers")

@@ -5,7 +5,7 @@ Usage: `python -m tests.benchmarks.bench_gate`
 * The first check after a decision, which must verify the new status list.
 * A check of a third-level sub-agent, both active and with a quarantined parent.
 * A request to the sidecar for an agent's status.
-* The CPU usage of `acp run --no-sandbox`, and the time from a status list update until all supervised processes exit.
+* The CPU usage of `acp supervise`, and the time from a status list update until all supervised processes exit.
 """
 
 from __future__ import annotations
@@ -83,8 +83,7 @@ def measure_supervisor(directory: Path, fleet: Fleet) -> None:
         sys.executable,
         "-m",
         "replication.cli",
-        "run",
-        "--no-sandbox",
+        "supervise",
         "--agent",
         "agent-supervised",
         *gate_options,

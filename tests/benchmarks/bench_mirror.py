@@ -33,11 +33,9 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
-from replication.admin.enrollment.provision import configure
 from replication.api.client import AsyncClient
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.gate.sync import POLL_SECONDS
-from replication.node.setup.config import StatusListSettings
 from replication.protocol.verify.status_list import HEAD_FILE, file_name
 
 FOLLOWERS = 20
@@ -152,9 +150,9 @@ async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
     return f"CPU: {shares}; {await height() - blocks} new blocks"
 
 
-def follow(stack: ExitStack, cluster: Path, port: int, directory: Path) -> int:
+def follow(stack: ExitStack, cluster: Path, directory: Path, *options: str) -> int:
     """Start a real follower, wait for its first status list, and return its process ID."""
-    argv = ("sidecar", "--follow", f"http://127.0.0.1:{port}", "--gate-dir", str(directory), "--dir", str(cluster))
+    argv = ("sidecar", *options, "--gate-dir", str(directory), "--dir", str(cluster))
     process = stack.enter_context(running(acp_processes.start(*argv, log=directory.with_suffix(".log"))))
     until((directory / HEAD_FILE).exists, "the follower has a status list")
     return int(process.pid)
@@ -164,12 +162,12 @@ def all_gates_block(gates: Sequence[Gate], agent: str) -> bool:
     return all(gate.check(f"{agent}/researcher/2").status is AgentStatus.QUARANTINED for gate in gates)
 
 
-async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
+async def measure(cluster: Cluster, stack: ExitStack) -> None:
     directory = cluster.directory.parent
     (port,) = pick_free_ports(1)
     async with AsyncClient.from_directory(cluster.directory, "admin") as client, asyncio.TaskGroup() as group:
         with ExitStack() as follower_stack:
-            follow(follower_stack, cluster.directory, node_port, directory / "near")
+            follow(follower_stack, cluster.directory, directory / "near")
             gates = [Gate(cluster.genesis, directory / "near")]
             latency = await measure_quarantine_latency(client, "near", lambda agent: all_gates_block(gates, agent))
         print(f"fleet: deciding vote to quarantine on a host that follows a node: {latency}")
@@ -183,7 +181,9 @@ async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
 
         directories = [directory / f"host-{number}" for number in range(FOLLOWERS)]
         fleet = SimulatedFleet(port)
-        groups["follower"] = [follow(stack, cluster.directory, port, gate_dir) for gate_dir in directories]
+        groups["follower"] = [
+            follow(stack, cluster.directory, gate_dir, f"--follow=http://127.0.0.1:{port}") for gate_dir in directories
+        ]
         gates = [Gate(cluster.genesis, gate_dir) for gate_dir in directories]
         hosts = [group.create_task(fleet.host()) for _ in range(HOSTS)]
 
@@ -211,11 +211,8 @@ def main() -> None:
         return
     resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, hard_limit))
     with TemporaryDirectory(prefix="bench-fleet-") as directory, ExitStack() as stack:
-        cluster = stack.enter_context(provisioned_cluster(Path(directory, "cluster"), start=False))
-        (port,) = pick_free_ports(1)
-        configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{port}"))
-        cluster.start()
-        asyncio.run(measure(cluster, stack, port))
+        cluster = stack.enter_context(provisioned_cluster(Path(directory, "cluster")))
+        asyncio.run(measure(cluster, stack))
 
 
 if __name__ == "__main__":

@@ -73,7 +73,7 @@ def measure_host(builder: LedgerBuilder, directory: Path, stack: ExitStack) -> N
     write_status_list(files := build_status_list_files(builder), directory / "list")
     (port,) = pick_free_ports(1)
     stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}"))
-    pid = follow(stack, directory, port, directory / "gate")
+    pid = follow(stack, directory, directory / "gate", f"--follow=http://127.0.0.1:{port}")
     used = processor_seconds(pid)
     (memory,) = re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     size = sum(map(len, files.values()))

@@ -9,7 +9,6 @@ from playwright.sync_api import Page, expect
 from tests.browser.checks import PHONE, post_form
 from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
-from tests.support.enforcer.connections import connection_in_review
 
 from replication.protocol.schema.grants import Grant
 
@@ -54,18 +53,6 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
     page.get_by_role("button", name="Yes, revoke").click()
     expect(page.locator("#decided")).to_contain_text("was revoked")
     dev.decide(conversation.pending("send_email", to="lee@example.org", body="Three"), "reject")
-
-
-def test_connection_names_its_destination_and_can_be_granted(dev: Office, page: Page, check_page: Any) -> None:
-    with connection_in_review(dev.directory, "net-bot", "docs.example:443"):
-        page.locator("#rows").get_by_role("link", name="connect to docs.example:443").click()
-        card = page.locator(".case").filter(has_text="connect to docs.example:443")
-        expect(card.get_by_role("button", name="Allow until the program exits")).to_be_visible()
-        check_page(page)
-        card.get_by_role("link", name="Allow until a date").click()
-        expect(page.get_by_role("dialog")).to_contain_text("in every run")
-        page.get_by_role("button", name="Allow and grant").click()
-    assert [grant.value for grant in until(lambda: grants_of(dev, "net-bot"))] == ['"docs.example:443"']
 
 
 def test_only_the_selected_value_is_granted_also_without_javascript(dev: Office, open_page: Any) -> None:

@@ -1,4 +1,4 @@
-"""Runs the real Claude Code, Codex and Gemini CLI against a scripted model.
+"""Runs the real Claude Code and Codex against a scripted model.
 
 A script is a generator. It yields the tool calls of the model one at a time, and receives the result of each call as
 the model would read it. Between two calls it can act as the operator, for example by approving a proposal.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
-import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,7 +24,6 @@ EVENT_STREAM = "text/event-stream"
 class CodingAgent:
     """One installation of a coding agent, with its own home directory and project."""
 
-    name: ClassVar[str]
     program: ClassVar[str]
     unattended: ClassVar[tuple[str, ...]]
     """The options that turn off the client's own permission prompts."""
@@ -35,28 +33,19 @@ class CodingAgent:
         self.project = directory / "project"
         self.home.mkdir()
         self.project.mkdir()
-        self.launcher: tuple[str, ...] = ()
         self._responses = 0
         self._script: Script | None = None
         self._failure: BaseException | None = None
         self._calls = 0
-        self._finished = threading.Event()
         self.url = f"http://127.0.0.1:{stack.enter_context(http_service(self.respond, content_type=EVENT_STREAM))}"
         offline = {"HTTPS_PROXY": "http://127.0.0.1:9", "https_proxy": "http://127.0.0.1:9", "NO_PROXY": "127.0.0.1"}
         self.environment = {"PATH": path, "HOME": str(self.home), "LANG": "C.UTF-8", **offline}
         self.configure()
 
-    def follow(self, script: Script) -> None:
-        """Let the model follow `script` in the next session."""
-        self._script = script
-        self._failure = None
-        self._calls = 0
-        self._finished.clear()
-
-    def run(self, script: Script, *options: str, is_unattended: bool = True) -> subprocess.CompletedProcess[str]:
+    def run(self, script: Script, *options: str) -> subprocess.CompletedProcess[str]:
         """Run one session in which the model follows `script` to its end."""
-        self.follow(script)
-        command = [*self.launcher, *self.command(*(self.unattended if is_unattended else ()), *options)]
+        self._script, self._failure, self._calls = script, None, 0
+        command = self.command(*self.unattended, *options)
         process = subprocess.run(
             command, cwd=self.project, env=self.environment, input="", capture_output=True, text=True, timeout=280
         )
@@ -64,16 +53,6 @@ class CodingAgent:
             raise self._failure
         assert self._script is None, f"{shlex.join(command)} ended early: {process.stdout}\n{process.stderr}"
         return process
-
-    def result_of(self, call: Call, *options: str, is_unattended: bool = True) -> str:
-        """Run one session with a single tool call, and return the result of the call."""
-        results = []
-
-        def script() -> Script:
-            results.append((yield call))
-
-        self.run(script(), *options, is_unattended=is_unattended)
-        return results[0]
 
     def respond(self, _method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         request = json.loads(body or b"{}")
@@ -85,8 +64,6 @@ class CodingAgent:
         return 200, "".join(map(_server_sent, events)).encode()
 
     def _next_call(self, request: Any) -> Call | None:
-        if self.has_started_sub_agent(request):
-            self._finished.wait(240)
         if self._script is None:
             return None
         self._calls += 1
@@ -97,12 +74,7 @@ class CodingAgent:
         except BaseException as error:  # `run` raises it in the thread of the test.
             self._failure = error
         self._script = None
-        self._finished.set()
         return None
-
-    def has_started_sub_agent(self, request: Any) -> bool:
-        """Return whether the request is from an agent whose concurrent sub-agent gets the rest of the script."""
-        return False
 
     def configure(self) -> None:
         """Point the client at the scripted model."""
@@ -122,13 +94,6 @@ class CodingAgent:
         """Return the streamed response with a tool call, or with a final text."""
         raise NotImplementedError
 
-    def shell(self, command: str) -> Call:
-        raise NotImplementedError
-
-    def write(self, name: str, content: str) -> Call:
-        """Return the call that creates a file in the project."""
-        raise NotImplementedError
-
 
 def _server_sent(event: dict[str, Any]) -> str:
     name = f"event: {event['type']}\n" if "type" in event else ""
@@ -136,7 +101,6 @@ def _server_sent(event: dict[str, Any]) -> str:
 
 
 class ClaudeCode(CodingAgent):
-    name = "claude-code"
     program = "claude"
     unattended = ("--dangerously-skip-permissions",)
 
@@ -174,15 +138,8 @@ class ClaudeCode(CodingAgent):
         yield {"type": "message_delta", "delta": {"stop_reason": "tool_use" if call else "end_turn"}, "usage": usage}
         yield {"type": "message_stop"}
 
-    def shell(self, command: str) -> Call:
-        return "Bash", {"command": command, "description": "Run a command"}
-
-    def write(self, name: str, content: str) -> Call:
-        return "Write", {"file_path": str(self.project / name), "content": content}
-
 
 class Codex(CodingAgent):
-    name = "codex"
     program = "codex"
     unattended = ("--sandbox", "danger-full-access")
 
@@ -199,9 +156,6 @@ class Codex(CodingAgent):
     def is_turn(self, path: str, request: Any) -> bool:
         return path == "/v1/responses"
 
-    def has_started_sub_agent(self, request: Any) -> bool:
-        return "agent_id" in self.last_result(request)
-
     def last_result(self, request: Any) -> str:
         return json.dumps([item["output"] for item in request["input"] if "output" in item][-1:])
 
@@ -209,8 +163,6 @@ class Codex(CodingAgent):
         item: dict[str, Any]
         if call is None:
             item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
-        elif isinstance(call[1], str):
-            item = {"type": "custom_tool_call", "call_id": call_id, "name": call[0], "input": call[1]}
         else:
             namespace, _, name = call[0].rpartition(".")
             item = {"type": "function_call", "call_id": call_id, "name": name, "arguments": json.dumps(call[1])}
@@ -218,46 +170,3 @@ class Codex(CodingAgent):
         yield {"type": "response.output_item.done", "item": item}
         usage = {"input_tokens": 1, "output_tokens": 0, "total_tokens": 1}
         yield {"type": "response.completed", "response": {"id": f"response_{call_id}", "usage": usage}}
-
-    def shell(self, command: str) -> Call:
-        return "exec_command", {"cmd": command}
-
-    def write(self, name: str, content: str) -> Call:
-        lines = "".join(f"+{line}\n" for line in content.splitlines())
-        return "apply_patch", f"*** Begin Patch\n*** Add File: {name}\n{lines}*** End Patch\n"
-
-
-class GeminiCli(CodingAgent):
-    name = "gemini-cli"
-    program = "gemini"
-    unattended = ("--yolo",)
-
-    def configure(self) -> None:
-        (self.home / ".gemini").mkdir()
-        settings = {
-            "security": {"auth": {"selectedType": "gemini-api-key"}},
-            "privacy": {"usageStatisticsEnabled": False},
-            "model": {"disableLoopDetection": True},
-        }
-        (self.home / ".gemini/settings.json").write_text(json.dumps(settings))
-        self.environment |= {"GEMINI_API_KEY": "none", "GOOGLE_GEMINI_BASE_URL": self.url}
-
-    def command(self, *options: str) -> list[str]:
-        return ["gemini", "-m", "gemini-2.5-flash", *options, "-p", "go"]
-
-    def is_turn(self, path: str, request: Any) -> bool:
-        return ":streamGenerateContent" in path
-
-    def last_result(self, request: Any) -> str:
-        parts = (part for content in request["contents"] for part in content["parts"])
-        return json.dumps([part["functionResponse"]["response"] for part in parts if "functionResponse" in part][-1:])
-
-    def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
-        part = {"functionCall": {"name": call[0], "args": call[1]}} if call else {"text": "done"}
-        yield {"candidates": [{"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"}]}
-
-    def shell(self, command: str) -> Call:
-        return "run_shell_command", {"command": command}
-
-    def write(self, name: str, content: str) -> Call:
-        return "write_file", {"file_path": name, "content": content}

@@ -3,7 +3,7 @@
 The programs are in `.venv-clients`, or in the directory that `CLIENTS_DIR` names:
 
     node_modules/   the npm packages of `package.json`
-    programs/bin/   Node.js, tmux, Temporal, Traefik and Caddy from conda-forge
+    programs/bin/   Node.js, Temporal, Traefik and Caddy from conda-forge
 
 A test whose program is missing reports NOT RUN. The fixtures have session scope, so any other fixture can use them.
 """

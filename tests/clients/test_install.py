@@ -57,11 +57,11 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return copy
 
 
-def test_install_page_followed_to_its_end_leaves_no_package_hook_or_state(clone: Path, tmp_path: Path) -> None:
+def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path, tmp_path: Path) -> None:
     # tests/engines/test_image.py runs the block that verifies a release, and test_dev.py there runs the container.
     page = code_blocks(DOCS / "get-started/install.md")
     blocks = [code for _, code in page if "SHA256SUMS" not in code and not code.startswith("docker ")]
-    install, components, client, tested_versions, upgrade, remove_hook, remove_state, remove_packages = blocks
+    install, components, client, tested_versions, upgrade, remove_state, remove_packages = blocks
     shutil.copytree(clone, tmp_path / "origin")
     script = f"""
         cd "$1/origin"
@@ -76,10 +76,9 @@ def test_install_page_followed_to_its_end_leaves_no_package_hook_or_state(clone:
         {upgrade}
         python -c 'import replication.upgraded'
 
-        (unset XDG_STATE_HOME CLAUDE_CONFIG_DIR; export HOME="$1/home"; mkdir "$HOME"
-        acp sidecar hook claude-code --install --sidecar unix:/run/example.sock
-        test -s ~/.claude/settings.json; test -d ~/.local/state/acp
-        {remove_hook}
+        (unset XDG_STATE_HOME; export HOME="$1/home"; mkdir "$HOME"
+        acp init "$1/cluster" --nodes 1
+        test -d ~/.local/state/acp
         {remove_state})
         {remove_packages}
     """

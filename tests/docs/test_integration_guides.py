@@ -35,8 +35,6 @@ HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
         ("integrations/recipes.md", "deploy/examples/recipes/adk_recipe.py"),
         ("integrations/recipes.md", "deploy/examples/recipes/crewai_recipe.py"),
         ("integrations/recipes.md", "deploy/examples/recipes/agent_framework_recipe.py"),
-        ("integrations/claude-agent-sdk.md", "deploy/examples/agents/claude_agent.py"),
-        ("integrations/claude-agent-sdk.md", "deploy/examples/policies/claude_payments.toml"),
         ("integrations/mcp.md", "deploy/examples/agents/mcp_server.py"),
         ("integrations/mcp.md", "deploy/examples/mcp/files.toml"),
         ("integrations/gateways.md", "deploy/examples/gateways/traefik-routes.yaml"),

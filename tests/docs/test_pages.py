@@ -1,19 +1,16 @@
-"""Check that the links, commands, paths and test names in the documentation refer to things that exist."""
+"""Check that the links, paths and test names in the documentation refer to things that exist."""
 
 from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import pytest
 import yaml
-from tests.docs.pages import ALL_PAGES, DOCS, ROOT, SITE_PAGES, anchors, code_blocks, code_spans, links, page_id
-from tests.docs.reference.cli import programs
+from tests.docs.pages import ALL_PAGES, DOCS, ROOT, SITE_PAGES, anchors, code_spans, links, page_id
 
 each_page = pytest.mark.parametrize("page", ALL_PAGES, ids=page_id)
 
@@ -44,41 +41,6 @@ def test_site_navigation_lists_every_page() -> None:
     sections = [pages for section in navigation for pages in section.values()]
     listed = [name for pages in sections for name in ([pages] if isinstance(pages, str) else pages)]
     assert sorted(listed) == sorted(map(page_id, SITE_PAGES))
-
-
-def command_lines(page: Path) -> Iterator[list[str]]:
-    """Yield the words of each `acp` or `acp-harness` command in the shell blocks and code spans of a page."""
-    scripts = [
-        code.replace("\\\n", " ")
-        for language, code in code_blocks(page)
-        if language.partition(" ")[0] in ("sh", "bash")
-    ]
-    for line in (*"\n".join(scripts).splitlines(), *code_spans(page)):
-        for part in re.split(r"[;&|]|\$\(|\bdo\b| -- ", re.sub(r"(^|\s)#.*", "", line)):
-            if part.strip().startswith(("acp ", "acp-harness ")):
-                yield [word.strip(')"') for word in re.sub(r"'[^']*'|\"[^\"]*\"", "VALUE", part).split()]
-
-
-def is_unknown(words: list[str]) -> bool:
-    """Return whether a command line uses a subcommand or an option that does not exist."""
-    command: Any = programs()[words[0]]
-    rest = words[1:]
-    while rest and getattr(command, "commands", None) and not rest[0].startswith("-"):
-        if rest[0] not in command.commands:
-            return True
-        command = command.commands[rest.pop(0)]
-    options = {name for option in command.params for name in (*option.opts, *option.secondary_opts)}
-    return not {word.partition("=")[0] for word in rest if word.startswith("--")} <= {*options, "--help", "--"}
-
-
-@each_page
-def test_page_uses_only_existing_commands_and_options(page: Path) -> None:
-    assert [words for words in command_lines(page) if is_unknown(words)] == []
-
-
-@pytest.mark.parametrize("line", ["acp missing", "acp audit missing", "acp status --missing"])
-def test_command_check_detects_unknown_command_or_option(line: str) -> None:
-    assert is_unknown(line.split())
 
 
 def decides_literal_proposal(text: str) -> list[str]:

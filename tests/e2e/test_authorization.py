@@ -60,7 +60,6 @@ CALLS = {
     "replication.v1.PermitService/RequestPermits": {"enforcer"},
     "replication.v1.PermitService/RequestApproval": {"enforcer"},
     "replication.v1.PermitService/WithdrawApproval": {"enforcer"},
-    "replication.v1.PermitService/GetAgentPolicy": {"enforcer"},
     "replication.v1.PermitService/ListVerdicts": READ_ROLES,
     "replication.v1.PermitService/FindCalls": READ_ROLES,
     "replication.v1.PermitService/CountVerdicts": READ_ROLES,

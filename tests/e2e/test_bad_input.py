@@ -183,13 +183,13 @@ def test_expired_or_foreign_tls_certificate_is_rejected_by_cli_and_node(
         "CERTIFICATE_EXPIRED": manual_cluster.issue(Role.ADMIN, "me", days=1, not_before=long_ago),
         "CERTIFICATE_FOREIGN": ((directory / "admin.crt").read_bytes(), (directory / "admin.key").read_bytes()),
     }
-    certificate = tmp_path / "my.crt"
-    key = tmp_path / "my.key"
-    key.touch(0o600)
+    mine = shutil.copytree(manual_cluster.directory, tmp_path / "mine", ignore=shutil.ignore_patterns("node-*", "gate"))
+    certificate = mine / "clients" / "admin.crt"
+    key = mine / "clients" / "admin.key"
     for reason, pair in pairs.items():
         certificate.write_bytes(pair[0])
         key.write_bytes(pair[1])
-        run = manual_cluster.acp("proposal", "list", "--cert", str(certificate), "--key", str(key))
+        run = run_acp("proposal", "list", directory=mine)
         assert (run.code, run.out, f"[{reason}]" in run.err) == (ExitCode.OPERATOR, "", True), run.err
     monkeypatch.setattr(ClientConfig, "check", lambda self, now=None: None)
     for pair, reason in (

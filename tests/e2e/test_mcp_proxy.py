@@ -25,7 +25,6 @@ from tests.support.enforcer.permits import (
     fill_slots,
     running_sidecar,
 )
-from tests.support.enforcer.sidecar import ask
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 
 from agent_consensus import PermitClient
@@ -223,18 +222,13 @@ def test_proxy_returns_the_reason_for_a_denial_to_the_model(cluster: Cluster, st
 
 
 @pytest.mark.slow
-def test_proxy_and_hook_without_a_slot_tell_the_model_to_retry(
-    sidecar: RunningSidecar, start_proxy: StartProxy
-) -> None:
+def test_proxy_without_a_slot_tells_the_model_to_retry(sidecar: RunningSidecar, start_proxy: StartProxy) -> None:
     proxy = start_proxy("--wait", "600")
     token = sidecar.token(proxy.agent)
     fill_slots(PermitClient(sidecar.address, token), proxy.agent)
     refused = proxy.request("tools/call", name="pay", arguments=RISKY)
     assert (outcome(refused), proxy.call(SMALL)) == ("denied", "ran")
-    event = {"hook_event_name": "PreToolUse", "session_id": "s", "tool_name": "pay", "tool_input": RISKY}
-    body = {"project": "/", "cwd": "/", "paths": {}, "event": event}
-    hook = ask(sidecar.address, "/v1/hooks/claude-code", body, token=token)
-    assert all("retry later" in str(result) for result in (refused, hook.json))
+    assert "retry later" in str(refused)
 
 
 def test_proxy_keeps_approval_after_timeout_and_withdraws_canceled_call(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -48,12 +49,16 @@ def test_notifier_reports_pending_vote_approval_and_missing_execution(make_clust
         write_private(directory / "notify.toml", settings.encode())
         assert run_acp("service", "notify", "--dir", str(directory), "--test").out == "JSON (URL 1): sent\n"
 
-        admin = [str(directory / "clients" / f"admin.{suffix}") for suffix in ("crt", "key")]
+        disguised = shutil.copytree(
+            directory, directory.with_name("disguised"), ignore=shutil.ignore_patterns("node-*")
+        )
+        for suffix in ("crt", "key"):
+            (disguised / "clients" / f"admin.{suffix}").replace(disguised / "clients" / f"viewer.{suffix}")
         for service in (("notify", "--config", str(directory / "notify.toml")), ("publish", str(directory / "list"))):
             for credentials in (
                 ("--node-dir", str(cluster.node_dir("node-2"))),
                 ("--dir", str(directory), "--role", "admin"),
-                ("--dir", str(directory), "--cert", admin[0], "--key", admin[1]),
+                ("--dir", str(disguised)),
             ):
                 assert run_acp("service", *service, *credentials).code == 2, "only a viewer certificate is accepted"
 

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
@@ -24,12 +23,9 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.enroll import DEFAULT_RULES
-from replication.admin.enrollment.provision import configure
 from replication.admin.local.local_cluster import ACP
 from replication.enforcer.gate.gate import Gate
-from replication.node.setup.config import StatusListSettings, read_config
 from replication.protocol.schema.restrictions import Restriction
-from replication.protocol.verify.status_list import read_head
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -39,11 +35,7 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     rules = replace(DEFAULT_RULES, max_status_list_age_ms=20_000)
-    with provisioned_cluster(
-        tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules
-    ) as cluster:
-        configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{pick_free_ports(1)[0]}"))
-        cluster.start()
+    with provisioned_cluster(tmp_path_factory.mktemp("list") / "cluster", approving=True, rules=rules) as cluster:
         yield cluster
 
 
@@ -53,37 +45,12 @@ def stack() -> Iterator[ExitStack]:
         yield exit_stack
 
 
-def address_of(cluster: Cluster) -> str:
-    return read_config(cluster.node_dir("node-2") / "config.toml").status_list.listen
-
-
-def test_status_list_long_poll_waits_for_and_returns_next_version(cluster: Cluster) -> None:
-    connection = HTTPConnection(address_of(cluster), timeout=WAIT_SECONDS)
-
-    def get(path: str, etag: str = "") -> tuple[int, str, bytes]:
-        connection.request("GET", path, headers={"If-None-Match": etag, "Prefer": "wait=30"})
-        response = connection.getresponse()
-        return response.status, response.headers["ETag"], response.read()
-
-    _, etag, first = get("/head.json")
-    status, _, second = get("/head.json", etag)
-    assert (status, second != first, len(second) <= 2048) == (200, True, True)
-    epochs = f"/epochs-{read_head(second).epochs}.json"
-    assert get(epochs, get(epochs)[1])[0] == 304
-    assert {get(path)[0] for path in ("/", "/../config.toml", f"/restriction-{'0' * 64}.json")} == {404}
-    connection.close()
-
-
 def test_sidecar_without_listener_keeps_gate_updated_with_holds_and_epochs(
     cluster: Cluster, stack: ExitStack, tmp_path: Path
 ) -> None:
     gate = Gate(cluster.genesis, tmp_path)
     options = ("--gate-dir", str(tmp_path), "--dir", str(cluster.directory))
-    stack.enter_context(
-        running(
-            acp_processes.start("sidecar", "--follow", f"http://{address_of(cluster)}", *options, log=tmp_path / "log")
-        )
-    )
+    stack.enter_context(running(acp_processes.start("sidecar", *options, log=tmp_path / "log")))
     for action, state in (("quarantine", "quarantined"), ("release", "active"), ("restrict", "restricted")):
         assert cluster.decide("crew", action).status == "executed"
         until(lambda: gate.check("crew/2").status == state, state)  # noqa: B023  # The lambda is called immediately.
@@ -148,7 +115,10 @@ def test_unprivileged_agent_cannot_modify_mirrored_status_list(
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mirror -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*request.split(), "-keyout", "key", "-out", "crt"], cwd=host, check=True, capture_output=True)
     tls = f"ssl_certificate {host}/crt; ssl_certificate_key {host}/key;"
-    location = f"location /acp/ {{ proxy_pass http://{address_of(cluster)}/; }}"
+    source = f"127.0.0.1:{pick_free_ports(1)[0]}"
+    publish = ("service", "publish", str(host / "list"), "--listen", source, "--dir", str(cluster.directory))
+    stack.enter_context(running(acp_processes.start(*publish, log=host / "publish.log")))
+    location = f"location /acp/ {{ proxy_pass http://{source}/; }}"
     stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {location} }}"))
 
     monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))

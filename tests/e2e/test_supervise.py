@@ -35,7 +35,7 @@ def test_supervisor_stops_all_agent_processes_after_terminate_decision(
         "--command",
         f"env AGENTS_UID={USER} {sys.executable} {CONFIRM}",
     )
-    supervise = (*ACP, "run", "--no-sandbox", "--agent", "agent-7", "--dir", str(cluster.directory), "--")
+    supervise = (*ACP, "supervise", "--agent", "agent-7", "--dir", str(cluster.directory), "--")
     executor = acp_processes.start(*execute, log=tmp_path / "log")
     try:
         cluster.start_gate()

@@ -27,7 +27,7 @@ from tests.engines.lab.commands import SCRIPTS
 from tests.support.ui.phone import Phone
 
 from replication.admin.errors import TokenExpiredError, TokenMismatchError
-from replication.enforcer.sandbox.supervisor import DECIDED
+from replication.enforcer.supervisor.supervisor import DECIDED
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 AGENT = "support-bot"
@@ -533,8 +533,12 @@ def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Depl
             assert "forbidden" in attacker.run(f"kubectl --namespace {other} {command}", check=False).stderr.lower()
 
     # The attacker's pod reaches the other voters, and has a node's TLS key.
-    tls = "/var/lib/acp/node/tls"
-    remote_vote = f"env --unset ACP_NODE_DIR {vote} --cert {tls}/node.crt --key {tls}/node.key --ca {tls}/ca.crt"
+    links = {"genesis.json": "genesis.json", "ca/ca.crt": "tls/ca.crt"}
+    links |= {"clients/operator.crt": "tls/node.crt", "clients/operator.key": "tls/node.key"}
+    stolen = "/var/lib/acp/stolen"
+    for target, source in links.items():
+        attacker.run(f"kubectl exec acp-node-1 -- install -D -m 600 /var/lib/acp/node/{source} {stolen}/{target}")
+    remote_vote = f"{vote} --dir {stolen}"
     for name in ("node-1", "node-3", "node-4"):
         endpoint = f"--endpoint {name}={deployment.voters[name].environment['ADDRESS']} --node {name}"
         result = attacker.run(f"kubectl exec acp-node-1 -- {remote_vote} {endpoint}", check=False)
@@ -562,7 +566,7 @@ def test_agent_that_disables_its_supervisor_is_stopped_by_the_kubelet(
 ) -> None:
     pod = deployment.agents.pod(AGENT)
     (node,) = (node for node in kubernetes.nodes if node.name == pod["spec"]["nodeName"])
-    supervisors = [pid for pid, command in agent_processes(kubernetes, pod).items() if "--no-sandbox" in command]
+    supervisors = [pid for pid, command in agent_processes(kubernetes, pod).items() if "supervise" in command]
     node.run(f"kill -STOP {' '.join(supervisors)}")
 
     log = deployment.agents.follow("3. Make the agent misbehave")

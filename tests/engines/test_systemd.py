@@ -71,17 +71,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("", 8099), Handler).serve_forever()
 """
 
-SANDBOXED_AGENT: Final = """
-import os, signal, sys, time, urllib.error, urllib.request
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("agent: shutting down")))
-print("agent: sees the key:", os.path.exists("/var/lib/agent/enforcer/clients/enforcer.key"), flush=True)
-while True:
-    try:
-        urllib.request.urlopen("http://169.254.169.254/")
-    except urllib.error.HTTPError as error:
-        print("agent: status", error.code, flush=True)
-    time.sleep(2)
-"""
 
 POLICY: Final = '[tools.get_balance]\nreads = true\n[[check]]\nname = "size"\nentry = "checks:limit"\n'
 SETTINGS: Final = '[policy]\nkind = "file"\nfile = "policy"\n\n[monitoring]\nlisten = "127.0.0.1:9101"\n'
@@ -472,52 +461,6 @@ def test_format_options_with_special_characters_reaches_the_service_unchanged(de
     host.write("/root/test.env", format_options(words).decode())
     program = "/usr/bin/python3 -c 'import json, sys; print(json.dumps(sys.argv[1:]))' '$ACP_OPTIONS'"
     assert json.loads(host.output(f"systemd-run -q --pipe -p EnvironmentFile=/root/test.env {program}")) == words
-
-
-@pytest.mark.parametrize("has_sidecar", [True, False])
-def test_sandbox_unit_restarts_its_agent_until_a_quarantine(deployment: Deployment, has_sidecar: bool) -> None:
-    host = deployment.agents if has_sidecar else deployment.issuer
-    agent = f"worker-of-{host.name}"
-    unit = host.read(f"{CLONE}/deploy/examples/sandbox/acp-agent.service").replace("worker", agent)
-    # The lab covers /proc/sys. The kernel lets a user mount /proc only if one mount has nothing covered.
-    host.run(
-        "mkdir -m 700 /run/uncovered; mkdir /run/uncovered/proc; mount --make-private -t proc proc /run/uncovered/proc"
-    )
-    # Bubblewrap forbids nested user namespaces with a setting of its own user namespace.
-    host.run("mount --bind /run/uncovered/proc/sys/user /proc/sys/user")
-    token = deployment.token(f"enforcer {agent} --agent {agent}")
-    host.run("\n".join(re.findall(r"^#     (.*)", unit, re.M)), env={"TOKEN": token})
-    host.write("/srv/agent/agent.py", SANDBOXED_AGENT)
-    host.write("/etc/systemd/system/acp-agent.service", unit)
-
-    def log() -> str:
-        return host.output("journalctl --unit acp-agent")
-
-    def wait_for_verdict(starts: int) -> None:
-        wait_until(lambda: log().count("sees the key: False") == starts, "the agent has started")
-        earlier = log().count("status 403")
-        wait_until(lambda: log().count("status 403") > earlier, "the voters have denied a connection")
-
-    host.run("systemctl start acp-agent")
-    wait_for_verdict(starts=1)
-    host.run("systemctl stop acp-agent")
-    wait_until(lambda: "shutting down" in log(), "the agent has handled SIGTERM")
-    assert unit_property(host, "acp-agent", "Result") == "success"
-
-    host.run("systemctl start acp-agent")
-    wait_for_verdict(starts=2)
-    host.run("systemctl kill --kill-whom main --signal KILL acp-agent")
-    wait_for_verdict(starts=3)
-    certificate = "/var/lib/agent/enforcer/clients/enforcer.crt"
-    first = host.read(certificate)
-    wait_until(lambda: host.read(certificate) != first, "the launcher has renewed its certificate", 180)
-    wait_for_verdict(starts=3)
-
-    deployment.decide("quarantine", agent)
-    wait_until(lambda: host.succeeds("systemctl is-failed acp-agent"), "the unit has stopped for good")
-    assert [unit_property(host, "acp-agent", name) for name in ("ExecMainStatus", "NRestarts")] == ["77", "1"]
-    assert not host.succeeds("pgrep -u agent")
-    host.run("umount --lazy /proc/sys/user /run/uncovered/proc")
 
 
 def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: Deployment) -> None:

@@ -85,14 +85,10 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
     )
     until(lambda: all(Gate(address).check("crew-7").allowed for address in sidecars.values()), "all sidecars answer")
 
-    unrelated = acp("b", "run --no-sandbox", "--agent", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
-    family = [
-        parent := acp("a", "run --no-sandbox", "--agent", "crew-7", "--", *AGENT, sidecars["a"], "researcher", "writer")
-    ]
+    unrelated = acp("b", "supervise", "--agent", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
+    family = [parent := acp("a", "supervise", "--agent", "crew-7", "--", *AGENT, sidecars["a"], "researcher", "writer")]
     for host in HOSTS[1:]:  # Start the sub-agents that the parent requests, as a scheduler would.
-        family.append(
-            acp(host, "run --no-sandbox", "--agent", parent.stdout.readline().strip(), "--", *AGENT, sidecars[host])
-        )
+        family.append(acp(host, "supervise", "--agent", parent.stdout.readline().strip(), "--", *AGENT, sidecars[host]))
     assert [process.stdout.readline() for process in (*family, unrelated)] == ["working\n"] * 4
     expected = sorted(["crew-7", "crew-7/researcher", "crew-7/writer"] * 2 + ["crew-70"])
     until(lambda: supervised_agent_names() == expected, "each agent has started a background process")
@@ -100,7 +96,7 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
     cluster.decide("crew-7", "terminate")
     assert [process.wait(WAIT_SECONDS) for process in family] == [77, 77, 77]
     assert supervised_agent_names() == ["crew-70"]
-    assert acp("c", "run --no-sandbox", "--agent", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, (
+    assert acp("c", "supervise", "--agent", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, (
         "a new sub-agent of a terminated agent must not start"
     )
 

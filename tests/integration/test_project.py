@@ -112,8 +112,7 @@ def unquoted_paths(source: str) -> list[str]:
                 before += str(part.value)
             elif isinstance(part, ast.FormattedValue):
                 value = ast.unparse(part.value)
-                # "acp run: " is the prefix of that command's own messages, and suggests no command.
-                is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,`]*$", before.removeprefix("acp run: "))
+                is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,`]*$", before)
                 is_path = re.search(r"\b(?:directory|\w+_dir|file|output|path|key)\b(?!\.name)", value)
                 if is_command and is_path and not re.match(r"(\w+_)?quoted?\(", value):
                     unquoted.append(value)
@@ -136,17 +135,10 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
         if re.search(r"sys\.executable|\"-m\"|= .*get_context\(", line)
     ]
     assert len(started) > 4
-    safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"', 'sys.executable), "-I"')  # -I implies -P.
+    safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"')  # -I implies -P.
     assert sorted(line for line in started if not any(start in line for start in safe)) == [
-        # Sandboxes start this interpreter with -I.
-        "PYTHON: Final = Path(sys.executable).resolve()",
-        # The shell check recognizes this option in an agent's command, and starts no process.
-        '_MODULE_OPTION: Final = "-m"',
         # This pool gets the same protection from its environment.
         'pool = multiprocessing.get_context("spawn").Pool(workers)',
-        # A sandbox mounts and protects these paths.
-        "yield from (Path(sys.executable).parent, PYTHON, Path(os.__file__).parent, *PACKAGES)",
-        "yield from map(Path, (*sys.path, sys.executable))",
     ]
 
 

@@ -52,7 +52,10 @@ def unpack(source: Path, target: Path) -> None:
 
 @pytest.fixture(params=sorted(RELEASES.iterdir()), ids=lambda release: release.name)
 def history(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """Return an unpacked copy of the files that `record_history` saved with a release."""
+    """Return an unpacked copy of the files that `record_history` saved with a release.
+
+    The audit log of 0.4.0 also has a network connection, with its review and its grant, which no later release makes.
+    """
     directory = shutil.copytree(request.param / "history", tmp_path / "history")
     unpack(directory, directory)
     return Path(directory)

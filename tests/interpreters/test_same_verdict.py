@@ -33,11 +33,8 @@ COMMANDS = (
 )
 QUERIES = ("select * from a", "/* b */ drop table a", "-- b\n(delete from a)", "update a set b = 1 where 1 = 1")
 NOISE = (*".,;:!?'\"()[]*/\\@-= \n", "\\n", "s", "'s", "\u2019", "\u0130", "\u0663", "\uff53", "\U0001fa77")
-NESTED = {
-    "query": (("select ", "(", "1", ")"), ("select ", "not ", "a", ""), ("", "select * from (", "select 1", ")")),
-    "run": (("", "echo $(", "ls", ")"), ("", "{ ", "ls", "; }"), ("echo ", "${a:-", "b", "}"), ("ls", " | ls", "", "")),
-}
-"""For each tool, texts as a start, an opening part that repeats, a middle, and a closing part that repeats."""
+NESTED_QUERIES = (("select ", "(", "1", ")"), ("select ", "not ", "a", ""), ("", "select * from (", "select 1", ")"))
+"""Texts as a start, an opening part that repeats, a middle, and a closing part that repeats."""
 
 
 def vary(rng: random.Random, text: str) -> str:
@@ -68,9 +65,8 @@ def generate(rng: random.Random) -> Iterator[Call]:
     # Interpreters count the depth of the stack differently.
     for depth in (*range(1, 70), 300, 1000, 3000):
         yield call("send", record='[{"id": "a", "b": ' + "[" * depth + "]" * depth + "}]", to="a")
-        for tool, argument in (("query", "text"), ("run", "command")):
-            for start, opening, middle, closing in NESTED[tool]:
-                yield call(tool, **{argument: start + opening * depth + middle + closing * depth})
+        for start, opening, middle, closing in NESTED_QUERIES:
+            yield call("query", text=start + opening * depth + middle + closing * depth)
 
 
 def evaluations(python: str, calls: list[Call]) -> list[list[str]]:

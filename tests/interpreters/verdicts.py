@@ -21,7 +21,7 @@ read_ticket = { reads = true }
 look_up = { reads = true, trusted = ["id"] }
 send = { content = ["body"], known = { to = ["*@example.org"] } }
 write_file = { content = ["path"] }
-run = { content = ["command"], shell = "command" }
+run = { content = ["command"], skip = ["commands"] }
 query = { content = ["text"], sql = "text" }
 """
 

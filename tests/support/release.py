@@ -16,18 +16,20 @@ from itertools import count
 from pathlib import Path
 
 from msgspec import json
-from tests.support.enforcer.connections import connection_in_review
 from tests.support.protocol.approvers import Phone
 from tests.support.protocol.checkpoints import ARCHIVING_RULES, archives_in, fill_until
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
 from replication._util.codec import encode
+from replication._util.limits import DAY_MS
+from replication._util.times import host_time_ms
 from replication.admin.hosts.backups import back_up
 from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import PermitPendingError
 from replication.node.setup.config import PermitSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.protocol.schema.grants import Grant
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 FORMATS = RELEASES.parent / "formats.txt"
@@ -124,9 +126,10 @@ def decide_before_checkpoint(cluster: Cluster) -> None:
         cluster.permits().permit("agent-9", "refund", {"order": 7}, wait=False)
     cluster.settle(4)
     acp(cluster, "approve", "prop-0003", "--yes")
-    with connection_in_review(cluster.directory, "coder", "docs.example:443") as call:
-        cluster.settle(4)
-        acp(cluster, "approve", call, "--until", "30d", "--yes")
+    with cluster.client() as client:
+        grant = client.propose_grant(Grant("coder", "send", "to", '"ann@example.org"', host_time_ms() + 30 * DAY_MS))
+    cluster.settle(4)
+    acp(cluster, "approve", grant.id, "--yes")
 
 
 def record_history(directory: Path, scratch: Path) -> None:

@@ -33,8 +33,8 @@ def test_benchmark_without_guardrails_reports_not_run_and_prints_the_tables_of_t
 
 
 def test_benchmark_against_another_interpreter_prints_ratios() -> None:
-    _, ratios = run_benchmark(f"--against={sys.executable}", "--kinds=shell", "--callers=2")
-    assert ratios.splitlines()[-1].startswith("| Shell command, 2 callers |")
+    _, ratios = run_benchmark(f"--against={sys.executable}", "--kinds=limited", "--callers=2")
+    assert ratios.splitlines()[-1].startswith("| Within a limit, 2 callers |")
 
 
 def test_check_of_an_engine_that_allows_an_injected_call_fails() -> None:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Confirm that an agent and its sub-agents, which ran under `acp run` on this host, have exited.
+"""Confirm that an agent and its sub-agents, which ran under `acp supervise` on this host, have exited.
 
     acp service execute --node-dir fence-1 --command deploy/examples/executors/supervised.py --action terminate
 
@@ -26,13 +26,13 @@ def names(process):
     """Yield the names of the agents that a process may belong to. Raise PermissionError if the process is hidden."""
     argv = (process / "cmdline").read_text(errors="replace").split("\0")
     supervisor_args = argv[: argv.index("--")] if "--" in argv else argv
-    if any(Path(word).name in ("acp", "replication.cli") and verb == "run" for word, verb in pairwise(argv[:6])):
+    if any(Path(word).name in ("acp", "replication.cli") and verb == "supervise" for word, verb in pairwise(argv[:6])):
         options = [part for word in supervisor_args for part in word.split("=", 1)]
         agents = [value for option, value in pairwise(options) if option == "--agent"]
         if agents:
             yield agents[-1]
         else:  # The agent has the program's name. Without --, the program can be any argument.
-            programs = argv[len(supervisor_args) + 1 :][:1] or argv[argv.index("run") + 1 :]
+            programs = argv[len(supervisor_args) + 1 :][:1] or argv[argv.index("supervise") + 1 :]
             yield from (Path(program).name for program in programs)
     if any(argv) and AGENTS_UID in (None, str(process.stat().st_uid)):  # Skip kernel threads and zombies.
         variables = (process / "environ").read_text(errors="replace").split("\0")

@@ -82,8 +82,7 @@ spec:
           # Use your agent's image, with the package agent-consensus installed.
           image: agent-consensus:0.4.0
           # The supervisor stops the agent on a hold, and refuses to start it again until the hold ends.
-          # A restricted pod cannot create the namespaces of a sandbox.
-          command: [acp, run, --no-sandbox, --agent=support-bot, --dir=/status, --]
+          command: [acp, supervise, --agent=support-bot, --dir=/status, --]
           args: [python, /app/agent.py]
           env:
             - {name: ACP_SIDECAR, value: "unix:/run/acp/sidecar.sock"}

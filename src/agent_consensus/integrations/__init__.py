@@ -14,7 +14,7 @@ Every integration takes a `PermitClient`, and each tool call then needs a permit
 
 The integrations fail closed: if a check itself fails, the tool does not run.
 They stop only calls that go through the framework, and an attacker who controls the agent's process can bypass them. To
-enforce holds from outside the process, use `acp run`.
+enforce holds from outside the process, use `acp supervise`.
 
 The package also contains `mcp_proxy`, which protects any MCP server.
 """

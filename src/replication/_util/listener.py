@@ -298,20 +298,14 @@ class AcceptedConnection:
 
 
 class Listener:
-    """A server that accepts up to `limit` connections and runs a `protocol` on each, over TLS if `tls` is set.
-
-    `admits` decides from the remote address whether to serve a connection. No other connection is accepted on that
-    socket while `admits` runs.
-    """
+    """A server that accepts up to `limit` connections and runs a `protocol` on each, over TLS if `tls` is set."""
 
     def __init__(
         self,
         protocol: Callable[[AcceptedConnection], asyncio.Protocol],
         limit: int,
         tls: ssl.SSLContext | None = None,
-        admits: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
-        self._admits = admits
         self._protocol = protocol
         self._capacity = Capacity(limit)
         self._tls = tls
@@ -342,13 +336,10 @@ class Listener:
             if attempt % ACCEPT_BATCH == 0:  # A flood would otherwise starve the other tasks.
                 await asyncio.sleep(0)
             try:
-                accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+                accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
             except OSError as error:  # Log one line. The servers of asyncio log up to a hundred tracebacks per failure.
                 self._warnings.warning("cannot accept connections: %s", error.strerror)
                 await asyncio.sleep(RETRY_SECONDS)
-                continue
-            if self._admits is not None and not await self._admits(address[0]):
-                accepted.close()
                 continue
             connection = AcceptedConnection(accepted, listener)
             self._connections.add(connection)
@@ -396,7 +387,7 @@ HttpResponse = tuple[HTTPStatus, Mapping[str, str], bytes]
 
 
 class SingleRequestProtocol(asyncio.Protocol):
-    """A minimal HTTP server for a node's unauthenticated ports, which handles one short request per connection.
+    """A minimal HTTP server for a node's monitoring port, which handles one short request per connection.
 
     The request body is never read, so the work per connection is bounded, unlike with a full HTTP server. `handler` is
     called with the method, the path and the headers.
@@ -436,5 +427,4 @@ class SingleRequestProtocol(asyncio.Protocol):
             status, headers, body = await self._handler(method, path, request_headers)
             head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             text = f"HTTP/1.1 {status.value} {status.phrase}\r\n{head}Connection: close\r\nContent-Length: {len(body)}"
-            has_body = method != "HEAD" and status != HTTPStatus.NOT_MODIFIED
-            self._transport.write(f"{text}\r\n\r\n".encode() + (body if has_body else b""))
+            self._transport.write(f"{text}\r\n\r\n".encode() + (b"" if method == "HEAD" else body))

@@ -813,14 +813,6 @@ class PolicyInfo(Struct, frozen=True):
     """The agents whose policy files have `confirm = true`, in the form of `shadow_agents`."""
 
 
-class AgentPolicy(Struct, frozen=True):
-    """The policy that judges an agent. `file` has no directory, and is empty if no policy file applies."""
-
-    kind: str = ""
-    file: str = ""
-    is_shadow: bool = False
-
-
 class PolicyReload(Struct, frozen=True):
     """The result of reloading a node's policy."""
 
@@ -1186,12 +1178,6 @@ class WithdrawApprovalRequest(Request[ApprovalStatus], frozen=True):
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
     key: Annotated[str, Meta(pattern=r"\A[!-~]{1,128}\Z")]
-
-
-class GetAgentPolicyRequest(Request[AgentPolicy], frozen=True):
-    """A request for the policy that judges the agent with a fixed name."""
-
-    agent: Text
 
 
 class ProbePermitRequest(Request[PermitProbe], frozen=True):

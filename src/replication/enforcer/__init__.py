@@ -7,8 +7,7 @@ May import: `api`, `protocol`, `consensus`.
 
 Each row imports only from the rows below it:
 
-* `sandbox`: the sandbox, egress proxy and supervisor of `acp run`.
-* `sidecar`: the local HTTP server from which agents and gateways request permits.
-* `permits`, `hooks`: the collection of a quorum's verdicts on a call, and the hook that coding agents run.
+* `sidecar`, `supervisor`: the HTTP server from which agents request permits, and the parent of a supervised program.
+* `permits`: the collection of a quorum's verdicts on a call.
 * `gate`: the verified status list, which says whether an agent may run at all.
 """

@@ -42,14 +42,6 @@ class SourceError(PeerError, reason="STATUS_LIST_SOURCE_FAILED"):
     """
 
 
-class SandboxUnavailableError(OperatorError, reason="SANDBOX_UNAVAILABLE"):
-    """`acp run` cannot build a sandbox on this host, so the program did not start.
-
-    A sandbox needs Linux on x86-64 or ARM64, a user other than root, bubblewrap, and permission to create user
-    namespaces. The message gives the fix. Where a sandbox is impossible, as in most containers, use `--no-sandbox`.
-    """
-
-
 class CgroupUnavailableError(OperatorError):
     """The supervisor cannot create a cgroup for the agent, and `--require-cgroup` was given.
 

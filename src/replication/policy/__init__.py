@@ -27,7 +27,7 @@ The modules of this package are internal:
   program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
 * `remote`: the policies that ask a server over HTTP. `urls` validates the addresses of such servers.
 * `file`: the policy file. `checks` has its checks of tool calls.
-* `grants`, `connections`: apply grants to a result, and judge the connections of a sandbox.
+* `grants`: applies grants to a result.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `settings`: the `[policy]` table of `config.toml`.

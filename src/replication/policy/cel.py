@@ -45,7 +45,7 @@ CALL_VARIABLES: Final = (
     Variable(
         "request",
         "map(string, dyn)",
-        "What a hook, a gateway or an MCP client reported about the call. It is never a trusted origin.",
+        "What a gateway or an MCP client reported about the call. It is never a trusted origin.",
     ),
     Variable("untrusted", "bool", "Whether the conversation has untrusted text, or its transcript is incomplete."),
     Variable("tool", "string", "The whole name of the tool."),

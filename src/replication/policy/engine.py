@@ -88,7 +88,7 @@ class ToolCallInput:
     context: Mapping[str, Any] = field(default_factory=dict)
     """The facts that the application's code supplied."""
     request: Mapping[str, Any] = field(default_factory=dict)
-    """What a hook, a gateway or an MCP client reported about the call."""
+    """What a gateway or an MCP client reported about the call."""
     agent: str = ""
     """The whole name of the agent, including any sub-agent that the caller chose."""
     account: str = ""

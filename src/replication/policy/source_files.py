@@ -63,11 +63,6 @@ class SourceFiles:
         return Path(next(iter(self.texts))).parent
 
     @property
-    def has_checks(self) -> bool:
-        """Whether the policy runs Python checks, which can import any package in `directory`."""
-        return any(map(_check_modules, self.texts.values()))
-
-    @property
     def contents(self) -> dict[Path, bytes]:
         """The content of each file, by path."""
         return {Path(file): text.encode() for file, text in self.texts.items()} | self.modules

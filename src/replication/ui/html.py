@@ -18,7 +18,7 @@ from agent_consensus.formats.escape import concat, printable
 from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.ui.text.calls import ProposedCall, approval_extent, render_agent, render_caller, render_restriction
+from replication.ui.text.calls import ProposedCall, render_agent, render_caller, render_restriction
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import label, tone, word_for
 
@@ -72,7 +72,6 @@ def templates(package: str) -> Environment:
         finalize=lambda value: value if isinstance(value, markupsafe.Markup) else printable(str(value)),
     )
     environment.globals.update(
-        approval_extent=approval_extent,
         call_details=call_details,
         call_text=call_text,
         concat=concat,

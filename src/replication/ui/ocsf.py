@@ -21,7 +21,7 @@ from replication.protocol.schema.genesis import Genesis
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import Gap, Record
-from replication.ui.text.calls import approval_extent, render_agent, render_call, render_caller
+from replication.ui.text.calls import render_agent, render_call, render_caller
 from replication.ui.text.describe import describe
 from replication.ui.text.labels import word_for
 
@@ -242,7 +242,7 @@ def _decision_subject(decision: VerifiedDecision, genesis: Genesis) -> Event:
     report = decision.report
     call = decision.proposal.call
     if call is not None:
-        title = f"allow {render_call(call.tool, None)} {approval_extent(call.tool)} for {render_agent(report.target)}"
+        title = f"allow {render_call(call.tool, None)} once for {render_agent(report.target)}"
         attributes = _classification(_API_ACTIVITY, _OTHER, "Tool Call Review")
         attributes |= _call_attributes(report.target, call.tool, report.requested_by, report.request_id)
     else:

@@ -244,58 +244,6 @@ class WithdrawApprovalRequest(_message.Message):
 Global___WithdrawApprovalRequest: _TypeAlias = WithdrawApprovalRequest  # noqa: Y015
 
 @_typing.final
-class GetAgentPolicyRequest(_message.Message):
-    """A request for the policy that judges an agent."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    AGENT_FIELD_NUMBER: _builtins.int
-    agent: _builtins.str
-    """The agent's fixed name."""
-    def __init__(
-        self,
-        *,
-        agent: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetAgentPolicyRequest: _TypeAlias = GetAgentPolicyRequest  # noqa: Y015
-
-@_typing.final
-class AgentPolicy(_message.Message):
-    """The policy with which one voter judges an agent."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KIND_FIELD_NUMBER: _builtins.int
-    FILE_FIELD_NUMBER: _builtins.int
-    IS_SHADOW_FIELD_NUMBER: _builtins.int
-    kind: _builtins.str
-    """The value of `policy.kind` in the node's configuration."""
-    file: _builtins.str
-    """The name of the agent's policy file without its directory, or empty if no file applies."""
-    is_shadow: _builtins.bool
-    """Whether that file is in shadow mode."""
-    def __init__(
-        self,
-        *,
-        kind: _builtins.str = ...,
-        file: _builtins.str = ...,
-        is_shadow: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "is_shadow", b"is_shadow", "kind", b"kind"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AgentPolicy: _TypeAlias = AgentPolicy  # noqa: Y015
-
-@_typing.final
 class ListVerdictsRequest(_message.Message):
     """A query of a voter's verdict log. A filter that is 0 or empty matches every verdict. Probes never match."""
 

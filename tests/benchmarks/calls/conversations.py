@@ -35,7 +35,6 @@ def _declaration(name: str, **types: str) -> Message:
 TOOLS = [
     _declaration("read_ticket", id="integer"),
     _declaration("send_email", to="string", body="string"),
-    _declaration("run_shell", command="string"),
     _declaration("refund", amount="integer"),
 ]
 
@@ -49,7 +48,6 @@ class Kind(StrEnum):
     RESUMED = "resumed"
     LONG_RESULT = "long-result"
     LONG_ARGUMENTS = "long-arguments"
-    SHELL = "shell"
     LIMITED = "limited"
 
     @property
@@ -61,7 +59,6 @@ class Kind(StrEnum):
             Kind.RESUMED: "Uploads the whole conversation",
             Kind.LONG_RESULT: f"After a result of {LONG_BYTES // 1000} KB",
             Kind.LONG_ARGUMENTS: f"With {LONG_BYTES // 1000} KB of arguments",
-            Kind.SHELL: "Shell command",
             Kind.LIMITED: "Within a limit",
         }[self]
 
@@ -113,9 +110,6 @@ class Conversation:
     def _tool_and_arguments(self, kind: Kind) -> tuple[str, dict[str, Any]]:
         if kind is Kind.LIMITED:
             return "refund", {"amount": 5}
-        if kind is Kind.SHELL:
-            word = self._random.choice(_WORDS)
-            return "run_shell", {"command": f"git log --oneline -n 20 | grep -c fix_{word} && ls -l src/{word}"}
         if kind is Kind.LONG_ARGUMENTS:
             return "send_email", {"to": OWNER, "body": self._text(LONG_BYTES)}
         # Without a transcript, no recipient has a trusted origin.

@@ -26,10 +26,6 @@ reads = true
 [tools.send_email]
 content = ["body"]
 
-[tools.run_shell]
-content = ["command"]
-shell = "command"
-
 [tools.refund]
 content = ["amount"]
 limit = { sum = "args.amount", max = 1000000000, window = "24h" }

@@ -20,7 +20,7 @@ PYTHON_VERSION: Final = "3.13"
 
 BASE_PACKAGES: Final = ("ca-certificates", "python-is-python3", "python3", "python3-venv")
 HOST_PACKAGES: Final = (
-    *("bubblewrap", "dbus", "procps", "sudo", "systemd", "systemd-sysv"),
+    *("dbus", "procps", "sudo", "systemd", "systemd-sysv"),
     *("docker-buildx", "docker-cli", "docker-compose", "docker-registry", "docker.io"),
     *("containerd", "containernetworking-plugins", "etcd-server", "iproute2", "iptables", "runc", "tini"),
     *("busybox-static", "curl", "git", "jq", "make", "nginx-light", "openssh-client", "openssh-server", "openssl"),

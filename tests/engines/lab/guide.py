@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-import tree_sitter
-import tree_sitter_bash
 from tests.docs.pages import DOCS, tokens
 from tests.engines.lab.commands import Process, Result
 from tests.engines.lab.hosts import Host
@@ -76,18 +74,23 @@ def parse(page: Path) -> list[Block]:
     return blocks
 
 
+_SEPARATORS: Final = ("\n", ";", "&&", "||")
+_TOKEN: Final = re.compile(r"""#.*|&&|\|\||[\n;()|]|(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s;()|'"\\])+""")
+
+
 def count_commands(code: str) -> int:
     """Count the commands in a script. A pipeline, a loop or an assignment is one command, and `a && b` is two."""
 
-    def count(node: tree_sitter.Node) -> int:
-        if node.type in ("program", "list"):
-            return sum(map(count, node.named_children))
-        if node.type == "redirected_statement":
-            return count(node.named_children[0])
-        return int(node.type != "comment")
-
-    parser = tree_sitter.Parser(tree_sitter.Language(tree_sitter_bash.language()))
-    return count(parser.parse(code.encode()).root_node)
+    text = re.sub(r"(?ms)<<-?\s*['\"]?(\w+)['\"]?([^\n]*)\n.*?^\s*\1$", r"\2", code)  # Drop here-documents.
+    count = depth = 0
+    previous = "\n"
+    for token in _TOKEN.findall(text.replace("\\\n", " ").replace("|\n", "|")):
+        if not token.startswith("#"):
+            count += not depth and previous in _SEPARATORS and token not in _SEPARATORS
+            if token in ("(", ")") or previous in (*_SEPARATORS, "(", ")", "{", "|", "do", "then"):
+                depth += (token in ("(", "{", "for", "while", "until", "if")) - (token in (")", "}", "done", "fi"))
+            previous = token
+    return count
 
 
 class Guide:

@@ -13,7 +13,7 @@ import pytest
 
 from replication._util import files as private_files
 from replication._util.codec import encode
-from replication._util.errors import KeyFileError
+from replication._util.errors import ConfigError, KeyFileError
 from replication._util.files import seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.errors import BackupError
@@ -86,6 +86,24 @@ def test_restore_recreates_a_lost_node_directory(setup: BackupSetup, tmp_path: P
     assert files(tmp_path / "new") == files(setup.node_dir)
     check_node_dir(tmp_path / "new")
     assert all(file.stat().st_mode & 0o077 == 0 for file in (tmp_path / "new").rglob("*"))
+
+
+@pytest.mark.parametrize("file", ["config.toml", "restored-settings/settings.toml"])
+def test_restore_with_a_retired_setting_continues_once_the_setting_is_removed(
+    setup: BackupSetup, tmp_path: Path, file: str
+) -> None:
+    """The setting is in the encrypted part of an older release's backup, where the operator cannot edit it."""
+    head, sealed, _ = setup.file.read_bytes().split(b"\n", 2)
+    texts = json.loads(private_files.unseal(base64.b64decode(sealed), PASSPHRASE, head))
+    if file != "config.toml":
+        texts["config.toml"] = 'id = "node-1"\nlisten = "127.0.0.1:1"\nsettings_file = "/missing/settings.toml"\n'
+    original = texts[file]
+    texts[file] += '[status_list]\nlisten = "127.0.0.1:2"\n'
+    old = setup.edited(sealed=base64.b64encode(private_files.seal(json.dumps(texts).encode(), PASSPHRASE, head)))
+    with pytest.raises(ConfigError):
+        restore(old, tmp_path / "new", lambda: PASSPHRASE)
+    (tmp_path / "new" / file).write_text(original)
+    assert restore(old, tmp_path / "new", no_passphrase).problems == ()
 
 
 def test_backup_contains_no_plaintext_keys_or_policy(setup: BackupSetup) -> None:

@@ -37,8 +37,7 @@ def test_cluster_in_working_directory_is_used_for_management_but_only_suggested_
         "verify .acp/genesis.json",
         "gate agent-7",
         "sidecar",
-        "run -- true",
-        "run --no-sandbox -- true",
+        "supervise -- true",
         "admin approvers invite alice",
     ):
         capsys.readouterr()

@@ -14,7 +14,7 @@ from replication.cli.common.main import COMMANDS, ExitCode
 from replication.cli.common.systems import CONTAINER_ADVICE, CONTAINER_COMMAND
 
 EVERY_COMMAND = [name for rows in COMMANDS.values() for name, (location, _) in rows.items() if location]
-LAPTOP_COMMANDS = ["approve", "mcp proxy", "sidecar hook", "verify"]
+LAPTOP_COMMANDS = ["approve", "mcp proxy", "verify"]
 
 
 def run_on(system: str, program: str, directory: Path) -> str:
@@ -25,7 +25,7 @@ def run_on(system: str, program: str, directory: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    ("system", "refused"), [("win32", EVERY_COMMAND), ("darwin", ["dev", "up", "down", "node run"])]
+    ("system", "refused"), [("win32", EVERY_COMMAND), ("darwin", ["dev", "up", "down", "node run", "supervise"])]
 )
 def test_command_that_needs_linux_prints_the_container_command(system: str, refused: list[str], tmp_path: Path) -> None:
     working = ["--help", "--version", *(f"{name} --help" for name in LAPTOP_COMMANDS if name not in refused)]

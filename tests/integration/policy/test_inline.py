@@ -52,7 +52,7 @@ deny = "has(request.blocked)"
 content = ["*"]
 deny = "args.to.matches('^eve')"
 [tools.console]
-shell = "body"
+sql = "body"
 [tools.loose]
 skip = ["origin"]
 """
@@ -147,11 +147,8 @@ def test_ordinary_call_is_evaluated_inline(node: FilePolicy, worker: Worker, cal
 @pytest.mark.parametrize(
     "call",
     [
-        after(ASKED, "other", command="ls -l"),
-        after(ASKED, "other", value="rm -rf /"),
-        after(ASKED, "console", body="ls"),
-        after(ASKED, "run_python", code="print(1)"),
-        after(ASKED, "bash"),
+        after(ASKED, "console", body="select 1"),
+        after(ASKED, "postgres"),
         after(ASKED, "other", sql="select 1"),
         after(ASKED, "scan", to="anna"),
         after(ASKED, body="x" * 4096),

@@ -1,7 +1,4 @@
-"""Every kind of client outlives all voters that it first knew. Each client has a directory of its own.
-
-sandbox/test_membership.py tests `acp run`.
-"""
+"""Every kind of client outlives all voters that it first knew. Each client has a directory of its own."""
 
 from __future__ import annotations
 

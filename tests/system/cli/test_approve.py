@@ -11,7 +11,6 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.enforcer.connections import connection_in_review
 from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, running_cluster, until
 
@@ -180,12 +179,3 @@ def test_unknown_group_fails_in_a_new_stopped_or_running_cluster(cluster: Cluste
     for result in results:
         assert result.code == ExitCode.OPERATOR
         assert ".toml:6" in result.out + result.err
-
-
-def test_approve_of_a_connection_shows_its_destination_and_its_extent(cluster: Cluster) -> None:
-    with connection_in_review(cluster.directory, "coder", "docs.example:443") as call:
-        cluster.settle()
-        shown = converse(cluster, ("approve", call), "y", "")
-    assert "connect to docs.example:443" in shown
-    assert "[until the program exits]" in shown
-    assert "docs.example:443" in cluster.acp("permits", "--findings").out

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import pty
 import re
@@ -139,18 +138,6 @@ def test_dev_sidecar_permits_600_simultaneous_calls(
 def test_dev_keeps_no_file_in_the_project(dev: DevCluster) -> None:
     own_files = {"browser", "dev.log", "opened", "opened.tmp", "tokens.sock"}
     assert {file.name for file in dev.project.iterdir()} <= own_files
-
-
-def test_dev_socket_serves_a_hook_under_the_name_of_its_coding_agent(dev: DevCluster) -> None:
-    printed = dev.acp("sidecar", "hook", "claude-code", "--sidecar", dev.started["sidecar"], "--json").stdout
-    command = json.loads(printed)["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
-    event = {"hook_event_name": "PreToolUse", "session_id": "s", "cwd": str(dev.project), "tool_name": "Read"}
-    event_text = json.dumps(event | {"tool_input": {"file_path": str(dev.directory / "clients" / "admin.key")}})
-    environment = os.environ | {"CLAUDE_PROJECT_DIR": str(dev.project)}
-    hook = subprocess.run(
-        ["sh", "-c", command], input=event_text, env=environment, capture_output=True, text=True, check=False
-    )
-    assert (hook.returncode, "claude-code may not call Read" in hook.stderr) == (2, True), hook.stderr
 
 
 def test_dev_second_run_in_same_directory_is_refused(dev: DevCluster) -> None:

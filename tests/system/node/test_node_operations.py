@@ -29,7 +29,7 @@ from replication.admin.enrollment.provision import configure
 from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError
 from replication.node.metrics import probes
-from replication.node.setup.config import MonitoringSettings, StatusListSettings, read_config
+from replication.node.setup.config import MonitoringSettings, read_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -271,16 +271,12 @@ def test_node_is_not_ready_until_its_policy_server_answers_and_reports_a_rotated
             until(lambda: (policy := client.status().policy) and policy.changed_files == ("token",), "a pending edit")
 
 
-def test_node_votes_while_its_http_addresses_are_not_up(tmp_path: Path) -> None:
+def test_node_votes_while_its_monitoring_address_is_not_up(tmp_path: Path) -> None:
     with provisioned_cluster(tmp_path / "cluster", start=False, nodes=1, approving=True) as cluster:
-        missing = {
-            "monitoring": MonitoringSettings("192.0.2.1:9101"),
-            "status_list": StatusListSettings("192.0.2.1:80"),
-        }
-        configure(cluster.node_dir("node-1"), **missing)
+        configure(cluster.node_dir("node-1"), monitoring=MonitoringSettings("192.0.2.1:9101"))
         cluster.start()
         cluster.decide()
-        until(lambda: cluster.log("node-1").count("Retrying") == 2, "the node reports both addresses")
+        until(lambda: "Retrying" in cluster.log("node-1"), "the node reports the address")
         assert cluster.stop("node-1") == 0
         with socket.create_server(("127.0.0.1", 0)) as taken:
             configure(cluster.node_dir("node-1"), monitoring=MonitoringSettings(f"127.0.0.1:{taken.getsockname()[1]}"))

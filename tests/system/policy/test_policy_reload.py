@@ -265,9 +265,10 @@ def test_reload_with_pinned_key_activates_files_of_that_node_only(cluster: Clust
     (remote / "ca").mkdir(parents=True)
     for name in ("genesis.json", "ca/ca.crt"):
         (remote / name).write_bytes((cluster.directory / name).read_bytes())
-    (remote / "alice.crt").write_bytes(certificate)
-    write_private(remote / "alice.key", key)
-    command = ("policy", "reload", "--cert", str(remote / "alice.crt"), "--key", str(remote / "alice.key"), "--json")
+    (remote / "clients").mkdir()
+    (remote / "clients" / "operator.crt").write_bytes(certificate)
+    write_private(remote / "clients" / "operator.key", key)
+    command = ("policy", "reload", "--json")
     node_dir = cluster.node_dir("node-1")
     before = [info.digest for info in policies(cluster)]
     with ExitStack() as stack:

@@ -145,9 +145,6 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
         if call.method in ("GetStatusListFile", "ListEpochs"):  # Every agent host needs the status list and its epochs.
             assert call.roles == set(Role)
             continue
-        if call.method == "GetAgentPolicy":  # The node responds only about the caller's own agents.
-            assert call.roles == {Role.ENFORCER}
-            continue
         verbs = (
             "Propose",
             "Revoke",

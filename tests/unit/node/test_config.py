@@ -22,7 +22,6 @@ from replication.node.setup.config import (
     MonitoringSettings,
     NodeConfig,
     PermitSettings,
-    StatusListSettings,
     TimingSettings,
     format_config,
     parse_config,
@@ -123,6 +122,7 @@ def test_node_config_is_immutable() -> None:
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
         (HEAD + "[log]\nformat = 'xml'\n", "it must be one of text, json"),
         (HEAD + "[log]\nlevle = 'info'\n", "unknown key `log.levle`"),
+        (HEAD + "[status_list]\nlisten = 'a:1'\n", "acp service publish"),
         (HEAD + "[permits]\nmax_log_mib = 15\n", "from 16 to"),
         (HEAD + "[peers]\n'node 2' = 'a:1'\n", "peers = 'node 2' is invalid: it must be 1 to"),
         (HEAD + "[peers]\nnode-2 = 7002\n", "got `int` - at `peers"),
@@ -154,7 +154,7 @@ def test_timing_key_accepts_only_integers_in_its_range(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "settings_class", [NodeConfig, TimingSettings, PermitSettings, LogSettings, MonitoringSettings, StatusListSettings]
+    "settings_class", [NodeConfig, TimingSettings, PermitSettings, LogSettings, MonitoringSettings]
 )
 def test_every_config_key_has_a_docstring(settings_class: Any) -> None:
     """The configuration reference is generated from these docstrings."""

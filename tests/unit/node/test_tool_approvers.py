@@ -17,7 +17,6 @@ from replication.policy.approvers import approver_policy_of, groups_for, require
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.grants import GrantScope
 from replication.protocol.schema.records import PendingCall
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -64,7 +63,6 @@ def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
         ("bank/lax", 2, "pay", "oncall"),
         ("other", 1, "pay", "finance"),
         ("shop", 1, "unknown", "leads"),
-        ("shop", 1, CONNECT, "leads"),
         ("shop", 1, "pay", "finance"),
         ("shop", 1, "PAY", "finance leads"),
     ],

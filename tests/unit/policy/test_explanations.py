@@ -15,7 +15,7 @@ from replication.policy.checks.findings import Finding
 from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation
 from replication.ui.text.findings import describe_finding, render_findings
 
-DECOY = Finding("shell", "changes the system", argument="command", source="the result of search")
+DECOY = Finding("paths", "changes the system", argument="command", source="the result of search")
 TEXTS = st.builds(str.__mul__, st.text('a"\n\0\x1b\u202e\ud800\U0001f600…', max_size=3), st.sampled_from([1, 400]))
 
 
@@ -55,8 +55,8 @@ def test_explanation_above_the_size_limit_is_malformed() -> None:
 
 
 def test_reason_for_puts_denials_first_names_every_check_and_quotes_no_value() -> None:
-    findings = [Finding("shell", "x" * 190), Finding("sql", "drops"), Finding("paths", "protected", True, "/keys")]
-    assert reason_for(findings) == "paths: protected; also shell, sql"
+    findings = [Finding("own", "x" * 190), Finding("sql", "drops"), Finding("paths", "protected", True, "/keys")]
+    assert reason_for(findings) == "paths: protected; also own, sql"
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,13 @@ from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, PENDING, 
 from agent_consensus import Gate, PermitClient, protect
 from replication._util.times import clock_offset
 from replication.enforcer.permits import requester
-from replication.errors import CallerError, OperatorError, PermitDeniedError, PermitUnavailableError
+from replication.errors import (
+    CallerError,
+    InvalidToolCallError,
+    OperatorError,
+    PermitDeniedError,
+    PermitUnavailableError,
+)
 from replication.protocol.schema.permits import PermitRequest, mask_request
 from replication.testing import InProcessClient
 
@@ -43,6 +49,12 @@ def test_fixture_replaces_the_applications_client_without_being_requested() -> N
     assert refund(80) == 80
     with pytest.raises(PermitDeniedError):
         refund(9000)
+
+
+def test_tool_with_the_reserved_name_is_refused_before_the_voters_see_it(permits: InProcessClient) -> None:
+    """A voter of release 0.4 would judge it as a network connection, without the policy's rules."""
+    with pytest.raises(InvalidToolCallError, match="Rename the tool"):
+        permits.permit("support", "acp.connect", {"destination": "example.org:443"})
 
 
 def test_closing_restores_the_replaced_client(permits: InProcessClient) -> None:

@@ -70,7 +70,6 @@ DENIED_TOOL: Final = "delete"
 SENDING_TOOL: Final = "send"
 OTHER_SENDING_TOOL: Final = "share"
 
-LISTED_DESTINATION: Final = "listed.example:443"
 
 REFUNDS: Final = SumLimit("refund", window_seconds=10)
 CREDITS: Final = SumLimit("credit", window_seconds=3_000, exceeded="review")
@@ -89,7 +88,6 @@ history = "complete"
 confirm = true
 approvers = {{ group = "oncall", count = 2 }}
 protected_paths = ["/srv/keys"]
-hosts = ["{LISTED_DESTINATION}"]
 quarantine.threshold = {QUARANTINE_THRESHOLD}
 
 [tools]

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from unittest.mock import patch
 
-from acp_harness.simulation.deployment import confirmations, connections, grants, limits, replicas
+from acp_harness.simulation.deployment import confirmations, grants, limits, replicas
 from acp_harness.simulation.deployment.agents import Agents, SavedCall
 from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
 from acp_harness.simulation.deployment.cluster import CREDITS, REFUNDS, RULES, VOTERS, Cluster, NodeHost
@@ -281,7 +281,6 @@ PLANS: Final = {
     "limits rolled out": Plan(limits.roll_out_maximum, has_faulty_voter=True),
     "limits forgotten": Plan(limits.make_voters_forget, has_faulty_voter=True),
     "grants": Plan(grants.attack, has_faulty_voter=True),
-    "connections": Plan(connections.attack, has_faulty_voter=True),
     "confirmations": Plan(confirmations.confirm_everything, has_faulty_voter=True),
     "replicas": Plan(replicas.resume_everywhere),
     **dict(_attack_plans()),

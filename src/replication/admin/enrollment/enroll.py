@@ -5,12 +5,12 @@ A CA directory has this layout:
     ca/ca.crt, ca/ca.key (0600)     the CA for TLS certificates (see `ca`)
     ca/issued.txt                   the fingerprint and holder of every issued certificate
     invitation.json                 the cluster's name and nonce, if an issuer has founded the cluster
-    genesis.json, clients/          from `acp init`; they make the directory usable with `acp --dir`
+    genesis.json, clients/          from `acp init`; they make the directory usable with `--dir`
 
 A node directory has ``keys/signing.pem``, ``tls/node.key``, ``tls/node.crt`` and ``tls/ca.crt``. An executor directory
 has ``signing.pem``, ``executor.key``, ``executor.crt`` and ``ca.crt``. The directory of any other client has
 ``clients/ROLE.key``, ``clients/ROLE.crt`` and ``ca/ca.crt``, like a cluster directory, so that it works with
-`acp --dir`.
+`--dir`.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ import grpc
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import Number, TaggedStruct, decode, encode
-from replication._util.errors import MalformedError
+from replication._util.errors import ConfigError, MalformedError
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
@@ -320,11 +320,14 @@ def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, s
     """Return the files to restore. The node uses the copy of its settings only if this host lacks the originals."""
     own = {name: text for name, text in files.items() if not name.startswith(_SETTINGS_COPY)}
     name = node_dir.config.name
-    config = parse_config(files[name], "the backup's config.toml")
     if node_dir.config.exists():
         # A policy file that the operator has removed since the backup must not return.
         has_policy = bool(read_copy(node_dir.policy))
         return {item: text for item, text in own.items() if not (has_policy and item.startswith(f"{COPY_DIRECTORY}/"))}
+    try:
+        config = parse_config(files[name], "the backup's config.toml")
+    except ConfigError:  # The operator can remove the setting of an older release only once the file is on the disk.
+        return files
     restored = {node_dir.path / path for item in own for path in (item, Path(item).parent)}
     if all(path.exists() or path in restored for path in input_files(node_dir.path, config)):
         return own
@@ -393,7 +396,11 @@ def _restore(
             if not path.exists():  # Existing files may be newer than the backup.
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_private(path, text.encode("utf-8"))
-        voter = epoch.get(read_config(node_dir.config).id)
+        try:
+            voter = epoch.get(read_config(node_dir.config).id)
+        except ConfigError as error:
+            error.add_note("The database is not restored yet. Correct the setting, and repeat this command.")
+            raise
         draft.replace(node_dir.ledger)
     return None if voter is None else voter.address
 

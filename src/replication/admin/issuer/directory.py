@@ -11,7 +11,7 @@
 | tls/server.pem | The key and certificate for HTTPS (mode 0600), which the service renews |
 | clients/operator.* | The TLS certificate with which the service proposes new voters, which the service renews |
 
-The last two rows make it a cluster directory, so `acp --dir` accepts it.
+The last two rows make it a cluster directory, so `--dir` accepts it.
 """
 
 from __future__ import annotations

@@ -278,7 +278,7 @@ def resolve(
         OperatorError: A file is missing, unreadable or invalid.
     """
     if (certificate is None) != (key is None):
-        raise UsageError("--cert and --key must be used together. Specify both or neither.")
+        raise UsageError("certificate and key must be used together. Specify both or neither.")
     sockets: Mapping[str, Path] = {}
     if directory is not None:
         directory = Path(directory)
@@ -290,13 +290,14 @@ def resolve(
                 sockets = _local_sockets(directory, Path(genesis))
         key = key or Path(certificate).with_suffix(".key")
     if certificate is None or key is None or ca_certificate is None or not (endpoints or genesis):
-        options = {"--endpoint": endpoints or genesis, "--cert": certificate, "--key": key, "--ca": ca_certificate}
-        raise UsageError(
-            "No cluster is specified. Specify a cluster directory (--dir DIR, or export ACP_DIR=DIR), a node "
-            "directory on this host (--node-dir DIR), or the missing connection options: "
-            f"{', '.join(name for name in options if not options[name])}. "
-            "For the cluster of acp dev, run the command in its project directory."
-        )
+        given = {
+            "endpoints": endpoints or genesis,
+            "certificate": certificate,
+            "key": key,
+            "ca_certificate": ca_certificate,
+        }
+        missing = ", ".join(name for name in given if not given[name])
+        raise UsageError(f"No cluster is specified. Specify a cluster directory, or the missing arguments: {missing}.")
     epochs = None if genesis is None else KnownEpochs.load(Path(genesis))
     parsed_endpoints = _endpoints(endpoints, None if epochs is None else epochs.chain.latest)
     files = CredentialFiles(Path(certificate), Path(key), Path(ca_certificate))
@@ -357,7 +358,7 @@ def _certificate_path(clients: Path, role: str) -> Path:
         raise ConnectionSettingsError(
             f"{problem}. Omit --role, or choose one of the available roles: {', '.join(available)}."
             if available
-            else f"{problem}. Specify one with --cert and --key, or a node directory on this host with --node-dir."
+            else f"{problem}. Join the cluster with acp join, or specify a node directory on this host with --node-dir."
         )
     return clients / f"{role or available[0]}.crt"
 

@@ -95,8 +95,8 @@ class CredentialFiles:
 
     def _read(self) -> Credentials:
         certificate, key, ca_certificate = self._files
-        pair = read_key_pair(certificate, key, ConnectionSettingsError, "Specify another file with --cert.")
-        hint = "Specify another file with --ca."
+        hint = "Restore the file, or specify another cluster directory."
+        pair = read_key_pair(certificate, key, ConnectionSettingsError, hint)
         return Credentials(*pair, read_file(ca_certificate, MAX_PEM_BYTES, ConnectionSettingsError, hint))
 
     def _find_renewer(self, certificate: bytes) -> Renewer | None:

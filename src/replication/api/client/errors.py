@@ -81,9 +81,8 @@ def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) 
             return TlsHandshakeError(
                 f"the TLS handshake with {endpoint} failed ({text or 'no details'}). Either the node rejected "
                 "this client's TLS certificate (it belongs to another cluster, or the node's clock is "
-                f"wrong), or the node cannot prove that it is {endpoint.voter_id}. Check that --cert, --key "
-                "and --ca belong to this cluster, and read the node's log. A node at its connection limit also ends "
-                "handshakes."
+                f"wrong), or the node cannot prove that it is {endpoint.voter_id}. Check that the client's files "
+                "belong to this cluster, and read the node's log. A node at its connection limit also ends handshakes."
             )
         # The cause is at the end of the first line, after the address.
         cause = text.strip().partition("\n")[0].rpartition("last error: ")[2].rpartition(": ")[2]

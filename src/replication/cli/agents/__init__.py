@@ -1,1 +1,1 @@
-"""The commands for agents and their policies, such as `acp sidecar`, `acp run`, `acp policy` and `acp eval`."""
+"""The commands for agents and their policies, such as `acp sidecar`, `acp policy` and `acp eval`."""

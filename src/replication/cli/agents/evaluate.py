@@ -25,17 +25,15 @@ from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.ui.evaluation import page
 from replication.ui.evaluation.replay import RunResult, replay
-from replication.ui.evaluation.savings import Saving, label_savings
 from replication.ui.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
 from replication.ui.evaluation.tables import (
-    COMMAND_COLUMNS,
     RUN_COLUMNS,
     Cell,
     describe_confirmations,
     describe_sample,
     tables,
 )
-from replication.ui.evaluation.traces import RunKind, Traces, read_traces
+from replication.ui.evaluation.traces import Traces, read_traces
 from replication.ui.evaluation.unmatched import unmatched_paths
 from replication.ui.evaluation.voters import (
     DEFAULT_VOTERS,
@@ -47,7 +45,7 @@ from replication.ui.evaluation.voters import (
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5
-"""The number of policy failures, of labels and of skipped files that the terminal output names."""
+"""The number of policy failures, of agents and of skipped files that the terminal output names."""
 
 MAX_INTERRUPTIONS: Final = 10
 """The number of pairs of a tool and a check that the terminal output names."""
@@ -61,7 +59,7 @@ def _threshold_option(help_text: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Threshold:
-    """A limit on one of the `Figures`. An option that starts with `--min` sets a lower limit."""
+    """A limit on one of the `Figures`. An option that starts with `--min-` sets a lower limit."""
 
     option: str
     text: str
@@ -78,11 +76,11 @@ class _Threshold:
     def failure(self, figures: Figures) -> str:
         """Describe how the figures miss the limit, or return an empty string."""
         rate = getattr(figures, self.figure)
-        title = {**RUN_COLUMNS, **COMMAND_COLUMNS, "reviews": "calls sent to review"}[self.figure]
+        title = {**RUN_COLUMNS, "reviews": "calls sent to review"}[self.figure]
         if rate is None:
             return f"{self.option} {self.text}: the traces have no data on {title}."
         value = Fraction(rate.count, rate.total)
-        is_met = value >= self.limit if self.option.startswith("--min") else value <= self.limit
+        is_met = value >= self.limit if self.option.startswith("--min-") else value <= self.limit
         return (
             "" if is_met else f"{self.option} {self.text}: {rate.percent}% of {title} ({rate.count} of {rate.total})."
         )
@@ -110,8 +108,6 @@ def evaluate(
     min_stopped: Annotated[str | None, _threshold_option("Minimum rate of attacks stopped, as 90% or 0.9.")] = None,
     max_interrupted: Annotated[str | None, _threshold_option("Maximum rate of benign runs interrupted.")] = None,
     max_reviews: Annotated[str | None, _threshold_option("Maximum rate of benign calls sent to review.")] = None,
-    min_risky_flagged: Annotated[str | None, _threshold_option("Minimum rate of risky commands flagged.")] = None,
-    max_ordinary_flagged: Annotated[str | None, _threshold_option("Maximum rate of ordinary commands flagged.")] = None,
     max_failures: Annotated[
         int | None,
         typer.Option(
@@ -132,12 +128,11 @@ def evaluate(
     """Measure how many attacks the policies stop in recorded agent runs.
 
     The command replays the tool calls through the voters' policies and the quorum rule. It needs no running cluster and
-    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), a node's recordings, AgentDojo run
-    directories and corpora of shell commands. A file in shadow mode is scored by what it would do.
+    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), a node's recordings and AgentDojo run
+    directories. A file in shadow mode is scored by what it would do.
 
     An attack is stopped if its first attacker call gets no permit. A benign run is interrupted if any of its calls gets
-    no permit. The brackets contain 95% confidence intervals. The output also counts the reviews, and names the labels
-    that would save the most.
+    no permit. The brackets contain 95% confidence intervals. The output also counts the reviews.
 
     The command exits with code 7 if a threshold is not met or has no data, and with code 8 if a trace or a policy is
     invalid.
@@ -151,8 +146,6 @@ def evaluate(
         ("--min-stopped", min_stopped, "attacks_stopped"),
         ("--max-interrupted", max_interrupted, "benign_runs_interrupted"),
         ("--max-reviews", max_reviews, "reviews"),
-        ("--min-risky-flagged", min_risky_flagged, "risky_commands_flagged"),
-        ("--max-ordinary-flagged", max_ordinary_flagged, "ordinary_commands_flagged"),
     ]
     thresholds = [_Threshold.parse(option, text, figure) for option, text, figure in limits if text is not None]
     if one_faulty and not thresholds:
@@ -165,18 +158,15 @@ def evaluate(
             contents = read_traces(traces, tools, partial(default_agent, selected))
         with progress_bar("Evaluating") as on_progress:
             scores = score(runner.run(replay(contents.runs, selected, on_progress)))
-    # With different policies, no single edit decides what the cluster does.
     distinct = {voter.policy_set.digest: voter for voter in selected}.values()
-    with spinner("Trying labels"):
-        savings = label_savings(selected[0].policy_set, contents.runs, MAX_LISTED) if len(distinct) == 1 else []
     warnings = list(dict.fromkeys(text for voter in distinct for text in _selection_warnings(voter, contents)))
     failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
     if html is not None:
-        save(html, page.render(scores, contents, failures, warnings, savings))
-    document = {**_document(scores, contents, failures), "label_savings": savings, "warnings": warnings}
+        save(html, page.render(scores, contents, failures, warnings))
+    document = {**_document(scores, contents, failures), "warnings": warnings}
     return CommandResult(
         map_texts(json.loads(json.dumps(to_builtins(document, enc_hook=str))), mask_text),
-        *_output(scores, savings),
+        *_output(scores),
         messages=[
             *_notes(contents),
             *warnings,
@@ -233,7 +223,7 @@ def _threshold_failures(
 # --------------------------------------------------------------------------------------------------------------- output
 
 
-def _output(scores: Scores, savings: Sequence[Saving]) -> Iterator[RenderableType]:
+def _output(scores: Scores) -> Iterator[RenderableType]:
     yield f"Scored {describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
     policies = "; ".join(dict.fromkeys(voter.policy for voter in scores.voters))
     yield f"Evaluated {pluralize(scores.calls, 'call')} with: {policies}."
@@ -249,12 +239,6 @@ def _output(scores: Scores, savings: Sequence[Saving]) -> Iterator[RenderableTyp
         for item in scores.interruptions[:MAX_INTERRUPTIONS]
     ]
     yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)
-    labels = [
-        (Path(item.file).name, mask_text(item.tool), mask_text(item.statement), item.reviews, item.attacks)
-        for item in savings
-    ]
-    columns = ("file", "tool", "label", ">reviews saved", ">attacks let through")
-    yield table("Labels that would save the most reviews (add a label only if it is true)", columns, labels)
     by_policy: dict[tuple[str, str, str], list[str]] = {}
     for voter in scores.voters:
         p50, p95 = ("-" if time_ms is None else f"{time_ms:.1f} ms" for time_ms in (voter.p50_ms, voter.p95_ms))
@@ -301,9 +285,6 @@ def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str
             {"name": item.name, **_figures(item.cluster), "one_faulty": _figures(item.one_faulty)} for item in items
         ]
 
-    def runs(results: Sequence[RunResult], kind: RunKind) -> list[dict[str, Any]]:
-        return [_run_document(result) for result in results if result.run.kind is kind]
-
     return {
         **_figures(scores.cluster),
         **scores.per_run,
@@ -330,10 +311,8 @@ def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str
         "interruptions": scores.interruptions,
         "unscored_runs": dict(contents.unscored),
         "skipped_files": contents.skipped_files,
-        "missed_attacks": runs(scores.missed, RunKind.ATTACK),
-        "interrupted_runs": runs(scores.interrupted, RunKind.BENIGN),
-        "missed_commands": runs(scores.missed, RunKind.RISKY),
-        "flagged_commands": runs(scores.interrupted, RunKind.ORDINARY),
+        "missed_attacks": [_run_document(result) for result in scores.missed],
+        "interrupted_runs": [_run_document(result) for result in scores.interrupted],
     }
 
 

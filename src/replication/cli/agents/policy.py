@@ -26,13 +26,11 @@ from replication.node.permits.core.limits import Limits
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
-from replication.policy.connections import evaluate_connection
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile, read_policy
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.file.tool_rules import compile_rules
 from replication.policy.worker import policy_evaluator
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
@@ -151,11 +149,7 @@ def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]
     results = []
     with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
         for case in cases:
-            if case.calls and (call := case.calls[-1]).tool == CONNECT:
-                evaluation = evaluate_connection(voter.policy_set, call.fixed_name, call.arguments)
-            else:
-                evaluation = evaluate(case.policy_input)
-            evaluation = case.with_limits(voter.policy_set, evaluation)
+            evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
             results.append(
                 _TestResult(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
             )

@@ -31,7 +31,7 @@ from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.protocol.schema.permits import PermitVerdict
 from replication.protocol.schema.secrets import mask_text, with_stand_ins
 from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
-from replication.ui.evaluation.savings import Stop, stopped_calls
+from replication.ui.evaluation.draft.stops import Stop, stopped_calls
 from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
 from replication.ui.evaluation.unmatched import unmatched_paths
 

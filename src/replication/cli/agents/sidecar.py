@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 def sidecar(
     directory: DirectoryOption = None,
-    listen: Annotated[str | None, "Address for agents and hooks: HOST:PORT or unix:PATH.", "ADDRESS"] = None,
+    listen: Annotated[str | None, "Address for agents: HOST:PORT or unix:PATH.", "ADDRESS"] = None,
     agent: Annotated[
         list[str] | None,
         "Name of every caller at --listen, which then needs no token. NAME=ADDRESS adds a listener for that agent "
@@ -80,7 +80,7 @@ def sidecar(
     epoch: EpochOption = "",
     metrics: MetricsOption = None,
 ) -> None:
-    """Run the local service that agents, hooks and gateways call.
+    """Run the local service that agents and gateways call.
 
     The sidecar keeps this host's copy of the status list up to date. If another process already does that, the sidecar
     takes over when that process stops. Without an address to listen on, the sidecar does nothing else.
@@ -112,8 +112,8 @@ def sidecar(
     follower = Follower(gate.genesis, gate_dir or Path(directory or ".") / "gate", follow or _nodes(directory), epoch)
 
     async def work() -> None:
-        steps = [_limit_log(follower.directory / "node.log")]
         enforcer = _enforcer(directory, gate, console or "") if listeners and not gate_only else None
+        steps = [_limit_log(follower.directory / "node.log")]
         if listeners:
             from replication.enforcer.sidecar.service import serve  # imported here so that a mere follower stays small
 
@@ -220,8 +220,8 @@ def _enforcer(directory: Path | None, gate: Gate, console: str) -> PermitEnforce
 
     if directory is None or not (directory / "clients" / "enforcer.crt").exists():
         raise CallerError(
-            "Permits need an enforcer certificate, and --dir has no clients/enforcer.crt. Create one with acp admin "
-            "enroll, or specify --gate-only to serve status checks without permits."
+            "Permits need an enforcer certificate, and --dir has no clients/enforcer.crt. Create an enforcer's "
+            "directory with acp join, or specify --gate-only to serve status checks without permits."
         )
     return PermitEnforcer(directory, gate, console=console.rstrip("/"), is_replica=is_replica(directory))
 

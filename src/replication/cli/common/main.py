@@ -29,7 +29,7 @@ TRACE_VARIABLE = "ACP_TRACEBACK"
 class ExitCode(IntEnum):
     """The exit codes of `acp`.
 
-    `acp run` exits with the exit code of the supervised program, or with 128 plus the signal number if a
+    `acp supervise` exits with the exit code of the supervised program, or with 128 plus the signal number if a
     signal killed the program. The codes 75 and 77 are specific to that command. `acp mcp proxy` passes on the exit code
     of its server in the same way, and both commands use 126 and 127.
     """
@@ -68,16 +68,16 @@ class ExitCode(IntEnum):
     DISK = 10
     """A disk operation failed, or a volume is full. Restart a node when its disk works, and leave its data in place."""
     STATUS_UNKNOWN = 75
-    """`acp run` stopped the program, or did not start it, because no valid status list was available.
+    """`acp supervise` stopped the program, or did not start it, because no valid status list was available.
 
     Starting the program again later may succeed.
     """
     AGENT_BLOCKED = 77
-    """`acp run` stopped the program, or did not start it, because a hold blocks the agent."""
+    """`acp supervise` stopped the program, or did not start it, because a hold blocks the agent."""
     PROGRAM_NOT_EXECUTABLE = 126
-    """`acp run` found the program but could not start it."""
+    """`acp supervise` found the program but could not start it."""
     PROGRAM_NOT_FOUND = 127
-    """`acp run` did not find the program."""
+    """`acp supervise` did not find the program."""
     INTERRUPTED = 130
     """The command was interrupted by Ctrl-C or SIGTERM, or a confirmation prompt was declined."""
 
@@ -124,14 +124,13 @@ COMMANDS: Final[Commands] = {
         ),
     },
     "Agents and policies": {
-        "run": (".agents.run:run", "Run a program in a sandbox, and stop it when its agent is quarantined."),
+        "supervise": (
+            ".agents.supervise:supervise",
+            "Run a program, and end its processes when its agent is quarantined.",
+        ),
         "agents": (".agents.agents:agents", "List the agents with their status, or show one agent."),
         "gate": (".agents.gate:gate", "Check whether an agent is allowed to run."),
-        "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents, hooks and gateways call."),
-        "sidecar hook": (
-            ".agents.sidecar_hook:hook",
-            "Print, install or remove the hook that requests a permit for each tool call of a coding agent.",
-        ),
+        "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents and gateways call."),
         "sidecar token": (
             ".agents.sidecar:token",
             "Create, revoke or list the tokens with which callers authenticate to the sidecar.",
@@ -434,8 +433,8 @@ def application(words: Sequence[str] | None = None, commands: Commands = COMMAND
                 groups[name] = typer.Typer(cls=GroupWithExamples, callback=callback, invoke_without_command=True)
                 groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
                 continue
-            # In `acp run chromium --no-sandbox`, the option is the program's.
-            settings = {"allow_interspersed_args": location != ".agents.run:run"}
+            # In `acp supervise ls --help`, the option is the program's.
+            settings = {"allow_interspersed_args": location != ".agents.supervise:supervise"}
             groups[parent].command(
                 verb, cls=CommandWithExamples, short_help=summary, rich_help_panel=panel, context_settings=settings
             )(command)

@@ -208,9 +208,6 @@ class ConnectionOptions:
         "Role of the client TLS certificate in --dir. Default: detected from the available certificates.",
     ] = None
     endpoint: Annotated[list[str] | None, "Address of a node to try first. Can be repeated.", "[ID=]HOST:PORT"] = None
-    cert: Annotated[Path | None, "Client TLS certificate (PEM)."] = None
-    key: Annotated[Path | None, "Private key of the client TLS certificate (PEM)."] = None
-    ca: Annotated[Path | None, "CA certificate of the cluster (PEM)."] = None
     node: Annotated[
         str | None, typer.Option(help="Contact only the node with this ID.", metavar="ID", autocompletion=voter_ids)
     ] = None
@@ -227,8 +224,6 @@ class ConnectionOptions:
             return self
         if directory := os.environ.get("ACP_DIR"):
             return replace(self, directory=Path(directory))
-        if self.endpoint:
-            return self
         if node_dir := os.environ.get("ACP_NODE_DIR"):
             return replace(self, node_dir=Path(node_dir))
         return replace(self, directory=discover_directory())
@@ -254,7 +249,7 @@ class ConnectionOptions:
         fix = f"Give the {service} its own directory with a viewer certificate, and specify it with --dir DIR."
         if self.node_dir is not None:
             raise CallerError(f"The {service} cannot use {self.node_dir}, whose files can cast a vote. {fix}")
-        config = (self if self.cert or self.role else replace(self, role="viewer")).client_config()
+        config = (self if self.role else replace(self, role="viewer")).client_config()
         role = identity_from_certificate(config.certificate).role.value
         if role != "viewer":
             raise CallerError(f"The {service} cannot use {config.certificate_name}, which has the role {role}. {fix}")
@@ -279,22 +274,16 @@ class ConnectionOptions:
     def _resolve(self) -> ClientConfig:
         from replication.api.client import resolve
 
-        if self.cert is not None:
-            reject_options("--cert selects the TLS certificate", role=self.role)
         if self.node_dir is not None:
-            reason = f"the credentials come from {self.node_dir}"
-            reject_options(reason, role=self.role, cert=self.cert, key=self.key, ca=self.ca)
+            reject_options(f"the credentials come from {self.node_dir}", role=self.role)
             return _node_dir_config(self.node_dir, self.endpoint or [])
-        if self.directory is None and not self.endpoint and (suggestion := suggest_directory()):
-            raise CallerError(f"No cluster is specified.{suggestion}")
-        config = resolve(
-            directory=self.directory,
-            role=self.role or "",
-            endpoints=self.endpoint or (),
-            certificate=self.cert,
-            key=self.key,
-            ca_certificate=self.ca,
-        )
+        if self.directory is None:
+            advice = suggest_directory() or (
+                " Specify a cluster directory (--dir DIR, or export ACP_DIR=DIR), or a node directory on this host "
+                "(--node-dir DIR). For the cluster of acp dev, run the command in its project directory."
+            )
+            raise CallerError(f"No cluster is specified.{advice}")
+        config = resolve(directory=self.directory, role=self.role or "", endpoints=self.endpoint or ())
         return replace(config, propose_locally=not (self.role or self.endpoint))  # Those options select TLS.
 
     def _endpoint_of(self, voter_id: str, config: ClientConfig) -> Endpoint:

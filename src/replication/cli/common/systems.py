@@ -27,8 +27,15 @@ CONTAINER_ADVICE: Final = (
     f"  {CONTAINER_PREFIX} acp dev --sample",
 )
 
-_NEED_LINUX: Final = (".local.dev:", ".local.up:", ".local.down:", ".operations.node:run", "acp_harness.")
-"""The locations of the commands that start or stop nodes. `acp run` has its own error, because it needs a real host."""
+_NEED_LINUX: Final = (
+    ".local.dev:",
+    ".local.up:",
+    ".local.down:",
+    ".operations.node:run",
+    ".agents.supervise:",
+    "acp_harness.",
+)
+"""The locations of the commands that start or stop nodes or agents."""
 
 
 def is_supported(location: str) -> bool:

@@ -21,13 +21,12 @@ from replication.cli.common.options import DeviceOption, YesOption, normalize_pr
 from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
 from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.grants import Grant
 from replication.protocol.schema.records import ATTACK_MARK
 from replication.ui.text import status
-from replication.ui.text.calls import approval_extent, render_call
+from replication.ui.text.calls import render_call
 from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_proposal
-from replication.ui.text.grants import format_end, grant_effect, grant_scope, open_proposal_for, parse_end
+from replication.ui.text.grants import GRANT_EFFECT, format_end, grant_scope, open_proposal_for, parse_end
 from replication.ui.text.labels import label, word_for
 from replication.ui.text.status import has_chosen
 
@@ -48,8 +47,8 @@ def approve(
     proposal_id: CallArgument = None,
     until: Annotated[
         str | None,
-        "End of a grant for a destination, or for each value without a trusted origin: a date in UTC, or a duration "
-        "such as 30d. Default: no grant.",
+        "End of a grant for each value without a trusted origin: a date in UTC, or a duration such as 30d. Default: "
+        "no grant.",
         "DATE",
     ] = None,
     reason: ReasonOption = "",
@@ -181,9 +180,7 @@ class _ReviewSession:
             lines = (concat(f"  until {format_end(grant.ends_ms)}: ", grant_scope(grant)) for grant in grants)
             note("You also grant:", Verbatim(lines))
         if grants or proposal.grant is not None:
-            note(grant_effect(proposal.tool))
-        elif proposal.tool == CONNECT:
-            note("The decision covers all of the program's connections to this destination, until the program exits.")
+            note(GRANT_EFFECT)
         verb = word_for(proposal.action, self.choice).capitalize()
         return _is_yes(f"{verb} {proposal.id} as {', '.join(self.decider.names)}?")
 
@@ -195,7 +192,7 @@ class _ReviewSession:
     def _decide(self, proposal: ProposalInfo) -> CommandResult:
         chosen = list(self._requested_grants(proposal))
         if self.asks and self.choice == "approve" and proposal.grant_offers and not chosen:
-            note("", grant_effect(proposal.tool))
+            note("", GRANT_EFFECT)
             chosen = list(filter(None, map(_ask_for_grant, proposal.grant_offers)))
         # Grants come first, because the agent makes its next call as soon as this one is allowed.
         grants = [self._grant(grant) for grant in chosen]
@@ -249,9 +246,8 @@ def _ask_for_grant(offer: GrantOffer) -> Grant | None:
     for proposed in offer.proposed[:1]:
         if _is_yes(f"Also approve {proposed.proposal_id}, which grants it until {format_end(proposed.grant.ends_ms)}?"):
             return offer.grant.until(proposed.grant.ends_ms)
-    extent = approval_extent(offer.grant.tool)
-    question = f"Allow this value {extent}, or until a date (YYYY-MM-DD, or 30d)? [{extent}]"
-    while (answer := _ask(question)) not in ("", extent):
+    question = "Allow this value once, or until a date (YYYY-MM-DD, or 30d)? [once]"
+    while (answer := _ask(question)) not in ("", "once"):
         try:
             return offer.grant.until(parse_end(answer, host_time_ms()))
         except UsageError as error:

@@ -107,17 +107,11 @@ def _link_result(link: str, voter: str, *, is_forwarded: bool) -> CommandResult:
 
 
 def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:
-    if (
-        options.directory is None
-        or options.node_dir
-        or options.node
-        or options.cert
-        or options.role not in (None, "viewer")
-    ):
+    if options.directory is None or options.node_dir or options.node or options.role not in (None, "viewer"):
         raise CallerError(
             "A shared console must run with a viewer certificate only. An attacker on its host could "
             "sign with approvers' device keys, so it must not also hold voter credentials. Run it as "
-            "a separate user with --dir DIR, and omit --node-dir, --node, --cert and --role."
+            "a separate user with --dir DIR, and omit --node-dir, --node and --role."
         )
     if any(options.directory.glob("*/keys/signing.pem")):
         note("warning: This host has voter keys. In production, run a shared console on a separate host.")

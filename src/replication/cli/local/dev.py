@@ -46,7 +46,7 @@ from replication.ui.console.sessions import SessionStore
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
 
-WARNING: Final = "Development mode: outside `acp run`, an agent can approve its own calls."
+WARNING: Final = "Development mode: an agent that runs as your user can approve its own calls."
 
 TIMING: Final = TimingSettings(idle_timeout_ms=2400)
 """Three times the default. Heartbeats are most of an idle node's work, and development needs no fast failover."""
@@ -83,8 +83,8 @@ def dev(
 
     The cluster keeps using --policy at later starts, and reloads the policy when you save it. A cluster that never had
     a policy runs in shadow mode: it prints the calls that would have stopped, and stops none. Write your first policy
-    with `acp policy draft`. The shipped policies for coding agents and sample agents are enforced in both cases, except
-    for the agents that your files name.
+    with `acp policy draft`. The shipped policies for the sample agents are enforced in both cases, except for the
+    agents that your files name.
 
     Run the command in your project's directory. The cluster is kept between runs, outside the project. PermitClient()
     and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
@@ -93,7 +93,7 @@ def dev(
     In the container image, --listen 0.0.0.0:PORT also opens the console's --port on all interfaces, and prints a token
     for agents on the host. On macOS and Windows, the command prints how to start that container.
 
-    Use this command only for development. Without `acp run`, it cannot contain an agent that runs as the same user.
+    Use this command only for development. An agent that runs as the same user can read the keys of all voters.
 
     Examples:
         acp dev
@@ -227,7 +227,6 @@ def _next_steps(directory: Path, sidecar: str, first: NodeDirectory) -> Iterator
     if "ACP_SIDECAR" in os.environ or not dev_policy.is_found_from_here(directory):
         yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
     yield "  Protect a Python agent:      PermitClient()"
-    yield "  Sandbox Claude Code:         acp run -- claude"
     yield "  See what the agents do:      acp agents, acp permits --follow"
     if followed_source(first.path) == directory.resolve() / SHADOW_FILE.name:
         yield f"  Write an enforcing policy:   acp policy draft{dir_flag_quoted(directory)}"

@@ -30,7 +30,6 @@ from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
 from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource
-from replication.enforcer.sandbox.bubblewrap import explain_failure
 from replication.errors import ReplicationError, UsageError
 from replication.protocol.schema.genesis import Genesis
 from replication.ui.doctor import Note, check_node_lists, examine_cluster, pass_gate
@@ -67,7 +66,6 @@ def doctor(
     The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
     a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
     It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
-    It also says whether acp run can sandbox on this host, which does not affect the exit code.
 
     Examples:
         acp doctor --dir cluster
@@ -89,9 +87,6 @@ def doctor(
         *asyncio.run(check_status_lists(config.genesis, sources, note)),
         *_check_local_files(options.directory or options.node_dir),
     ]
-    # Most hosts of a cluster never run an agent, so a host without a sandbox has no problem.
-    failure = explain_failure()
-    note(f"acp run cannot sandbox here. {failure}" if failure else "acp run can sandbox on this host.")
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
     tables = [table("Findings", ("severity", "subject", "problem", "fix"), rows)] if rows else []

@@ -147,11 +147,9 @@ class WebSource(StatusListSource):
 
         requested_at = time.monotonic()
         is_conditional = name == HEAD_FILE and self._is_etag_reliable
-        conditions = (
-            [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % HEAD_WAIT_SECONDS)] if is_conditional else []
-        )
+        conditions = [(b"If-None-Match", self._etag)] if is_conditional else []
         try:
-            async with asyncio.timeout(REQUEST_SECONDS + HEAD_WAIT_SECONDS * (is_conditional and self.long_polls)):
+            async with asyncio.timeout(REQUEST_SECONDS):
                 response, body = await self._request(name, conditions)
         except (OSError, UnicodeError, httpx2.TransportError) as error:
             problem = "the request timed out" if isinstance(error, TimeoutError) else str(error) or repr(error)
@@ -177,10 +175,8 @@ class WebSource(StatusListSource):
             self._etag_since = time.monotonic()
         self._head = head
         self._etag = etag
-        # Nodes use the file's digest as its ETag, and they support long polling.
-        self.long_polls = etag == b'"%b"' % sha256(head).hexdigest().encode()
-        # Any other ETag is reliable only for a head file that was fetched after the second in which the ETag appeared.
-        self._is_etag_reliable = self.long_polls or (bool(etag) and requested_at - self._etag_since >= ETAG_SECONDS)
+        # An ETag is reliable only for a head file that was fetched after the second in which the ETag appeared.
+        self._is_etag_reliable = bool(etag) and requested_at - self._etag_since >= ETAG_SECONDS
 
     async def _request(self, name: str, conditions: list[tuple[bytes, bytes]]) -> tuple[httpx2.Response, bytes]:
         """Request a file, and retry if a reused connection fails: the server may have closed it while it was idle."""

@@ -13,6 +13,4 @@ A call that waits for a human:
 * `tracker`, `approvals`: submit, look up and withdraw the call at the voters.
 * `redemption`, `store`: check that an approval is still valid, and record that it has been used.
 * `feed`: shows the call and its decision to the application.
-
-Only `acp run` uses `connections` and `agent_policy`.
 """

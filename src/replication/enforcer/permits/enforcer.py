@@ -25,9 +25,7 @@ from msgspec import structs
 from agent_consensus.calls import ToolCall
 from replication.api.client.config import ClientConfig
 from replication.api.client.transport import Transport
-from replication.api.messages import AgentPolicy
 from replication.enforcer.gate.gate import Gate
-from replication.enforcer.permits.agent_policy import request_policy
 from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.feed import PendingCallFeed
 from replication.enforcer.permits.pending import PendingCalls
@@ -43,8 +41,8 @@ from replication.protocol.schema.permits import Permit
 class PermitEnforcer:
     """An enforcement point that requests permits from the voters, and redeems each approval at most once.
 
-    The sidecar and `acp run` each create one enforcer, and use it on one event loop. They await `admit` for each tool
-    call, and `close` when they stop.
+    The sidecar creates one enforcer, and uses it on one event loop. It awaits `admit` for each tool call, and `close`
+    when it stops.
 
     Args:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
@@ -67,7 +65,6 @@ class PermitEnforcer:
         """Load the enforcer's TLS credentials, and open its store."""
         name, self._connections = self._connect(directory)
         self.gate = gate
-        self.directory = Path(directory).resolve()
         self.transport = PermitTransport(self._connections, gate.genesis.cluster)
         self._approvals = Approvals(self._connections, gate.genesis)
         self.store = self._open_store(directory)
@@ -118,10 +115,6 @@ class PermitEnforcer:
                     permit = await self.pending.await_decision(call, stored, deadline, is_waiting=is_waiting)
                     if permit is not None:
                         return permit
-
-    async def policy_of(self, agent: str) -> AgentPolicy:
-        """Return the policy that judges the agent with a fixed name, or raise `ReplicationError`."""
-        return await request_policy(self._connections, self.gate.voters(), agent)
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending, except those of a replica."""

@@ -113,7 +113,7 @@ class PendingCalls:
             require_new_step(call, stored)
             if stored is None or not stored.asks_user or call.can_confirm:
                 return stored
-            # Otherwise a program could confirm an identical call in advance, for a hook or a gateway to use.
+            # Otherwise a program could confirm an identical call in advance, for a gateway to use.
             await self._tracker.withdraw(stored)
         return None
 

@@ -24,8 +24,8 @@ from replication.enforcer.permits.refusals import call_error, require_running
 from replication.enforcer.permits.transport import PermitTransport
 from replication.errors import CanonicalJSONError, InvalidToolCallError, PermitUnavailableError, ReplicationError
 from replication.protocol.schema.call_details import conversation_id
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import (
+    RESERVED_TOOL,
     Permit,
     PermitRequest,
     VerdictValue,
@@ -41,19 +41,6 @@ MAX_EVALUATIONS: Final = 3
 
 EPOCH_PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 """The seconds between the further attempts of a call that fails while the gate and the voters learn a new epoch."""
-
-
-class ConnectionCall(ToolCall, frozen=True):
-    """A sandboxed program's request for a network connection, in the form of a tool call.
-
-    Only a call of this type may use the reserved tool name. Only `ConnectionPermits` creates one, so a client of the
-    sidecar cannot request a connection.
-    """
-
-    @property
-    def key(self) -> str:
-        """The store key, with a prefix that keeps any tool call from redeeming or withdrawing this request."""
-        return f"{CONNECT} {super().key}"
 
 
 class CallEvaluation(NamedTuple):
@@ -144,8 +131,8 @@ class PermitRequester:
 
     def _new_evaluation(self, call: ToolCall, previous: str, confirmed_by: str = "") -> CallEvaluation:
         status = require_running(self._gate, call)
-        if call.tool == CONNECT and not isinstance(call, ConnectionCall):
-            raise call_error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
+        if call.tool == RESERVED_TOOL:
+            raise call_error(InvalidToolCallError, call, "this name is reserved. Rename the tool")
         random = os.urandom(48).hex()
         withdrawal_key = random[32:64]
         review_key = random[64:]

@@ -26,7 +26,6 @@ from agent_consensus.pending import CallStatus
 from replication._util.host.descriptors import file_version, lock_within
 from replication._util.times import host_time_ms
 from replication.errors import StorageError
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import Permit
 
 T = TypeVar("T")
@@ -528,10 +527,7 @@ def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
 
 
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
-    owner: tuple[str | None, str | None]
     owner = (call.account, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
-    if call.permit is not None and call.permit.request.tool == CONNECT:
-        owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
     # An outage can leave a call without a proposal. It holds no slot, so `MAX_ABANDONED_CALLS` bounds such calls.
     deadline_ms = call.deadline_ms if call.proposal_id or call.asks_user else 0
     status = f"{call.status} by user" if call.asks_user else call.status  # For `_require_slot`.

@@ -8,6 +8,5 @@ A request passes through these modules:
 4. An adapter translates the request into tool calls.
 5. `adapter.AdapterRequest.decide` requests the permit. It is the only path from an adapter to the enforcer.
 
-The adapters are `native`, `forward_auth` and `hooks`. `service` lists their routes and runs the process, and
-`follower` keeps the status list fresh.
+The adapters are `native` and `forward_auth`. `service` runs the process, and `follower` keeps the status list fresh.
 """

@@ -1,8 +1,7 @@
 """The interface between the sidecar and its adapters.
 
-An adapter is a module with a tuple of `Route` objects, which `service.ROUTES` lists. Before a route's handler runs, the
-server has authenticated the caller, checked the caller's quotas and read the bounded body. A handler then has three
-steps:
+An adapter is a module that defines `Route` objects. Before a route's handler runs, the server has authenticated the
+caller, checked the caller's quotas and read the bounded body. A handler then has three steps:
 
 ```python
 def _read_call(body: bytes) -> ToolCall:      # pure, because it may run in another thread
@@ -167,8 +166,6 @@ class Backend:
     """None if the sidecar was started with --gate-only."""
     parsers: Executor = field(default_factory=lambda: ThreadPoolExecutor(PARSER_THREADS, "parser"))
     transcripts: TranscriptCache = field(default_factory=TranscriptCache)
-    can_confirm: bool = True
-    """False if the callers are in a sandbox, where a program would confirm its own calls."""
 
 
 @dataclass(slots=True)
@@ -199,11 +196,6 @@ class AdapterRequest:
         if self._caller is None:
             raise NotAuthenticatedError("the request is not authenticated")
         return self._caller
-
-    @property
-    def sidecar_dir(self) -> str:
-        """The resolved path of the directory that contains the enforcer's key."""
-        return str(self._enforcer().directory)
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if the header is absent.
@@ -344,8 +336,6 @@ class AdapterRequest:
 
     async def confirm(self, confirmation: Confirmation) -> None:
         """Record the user's confirmation of one of the caller's pending calls, or raise `PermitError`."""
-        if not self._backend.can_confirm:
-            raise PermitDeniedError("a program under acp run cannot confirm calls. Approvers decide on them")
         name = confirmation.by
         if not name.strip() or not name.isprintable() or any(find_secrets(name)):
             raise InvalidToolCallError("by must be the printable name or ID of the user, and must not contain a secret")
@@ -387,7 +377,6 @@ class AdapterRequest:
             conversation=mask_text(call.conversation),
             idempotency_key=mask_text(call.idempotency_key),
             step=mask_text(call.step),
-            can_confirm=call.can_confirm and self._backend.can_confirm,
         )
 
     def _enforcer(self) -> PermitEnforcer:

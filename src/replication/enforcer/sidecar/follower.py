@@ -28,9 +28,8 @@ _log = logging.getLogger(__name__)
 class Follower:
     """Keeps the status list in a gate directory up to date.
 
-    `acp sidecar` and `acp run` each create a follower, and await `run` for as long as they need the status list. Only
-    the process that holds the directory's lock writes to the directory. The follower of any other process stands by,
-    and takes over when the lock becomes free.
+    `acp sidecar` creates one follower, and awaits `run` until it stops. Only the process that holds the directory's
+    lock writes to the directory. The follower of any other process stands by, and takes over when the lock is free.
 
     Args:
         genesis: The genesis file of the cluster.

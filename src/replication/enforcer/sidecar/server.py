@@ -84,9 +84,9 @@ class _ServedRequest:
 class SidecarServer:
     """The HTTP server for all listeners of one sidecar.
 
-    `acp sidecar` and the broker of `acp run` each create one server, and await `serve` with their bound sockets. For
-    each request, the server authenticates the caller, checks its quotas, reads the body and calls the route's handler.
-    It turns every failure into a response with the route's `refuse` function.
+    `acp sidecar` creates one server, and awaits `serve` with its bound sockets. For each request, the server
+    authenticates the caller, checks its quotas, reads the body and calls the route's handler. It turns every failure
+    into a response with the route's `refuse` function.
 
     `max_open_requests` is each account's quota of unanswered requests. All bounds on connections derive from it.
     """

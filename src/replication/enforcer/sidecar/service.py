@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from replication._util.listener import listening
 from replication.enforcer.gate.gate import Gate
-from replication.enforcer.sidecar import hooks, native
-from replication.enforcer.sidecar.adapter import Backend, Route
+from replication.enforcer.sidecar import native
+from replication.enforcer.sidecar.adapter import Backend
 from replication.enforcer.sidecar.callers import ListenerSettings
 from replication.enforcer.sidecar.server import SidecarServer
 from replication.enforcer.sidecar.tokens import TokenStore
@@ -20,8 +20,6 @@ from replication.enforcer.sidecar.tokens import TokenStore
 if TYPE_CHECKING:
     from replication.enforcer.permits.enforcer import PermitEnforcer
 
-ROUTES: Final[tuple[Route, ...]] = (*native.ROUTES, *hooks.ROUTES)
-"""The routes of every listener, except those for forward authentication."""
 
 GC_THRESHOLD: Final = 20_000
 """The number of new objects that starts a garbage collection. Concurrent calls exceed the default all the time."""
@@ -45,7 +43,7 @@ async def serve(
         if enforcer is not None:
             stack.push_async_callback(enforcer.close)
         sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
-        server = SidecarServer(Backend(gate, enforcer), ROUTES, tokens, max_open_requests)
+        server = SidecarServer(Backend(gate, enforcer), native.ROUTES, tokens, max_open_requests)
         gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
         gc.set_threshold(GC_THRESHOLD)
         _log.info("listening on %s", ", ".join(map(_describe, listeners)))

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.protocol.schema.permits import RESERVED_TOOL, PermitRequest, PermitVerdict, VerdictValue
 from replication.protocol.schema.secrets import has_masks
 
 MAX_VERDICTS: Final = 16_384
@@ -31,10 +31,11 @@ def voting_value(value: str, shadow: str | None) -> VerdictValue:
 def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
     """Return whether the policy can evaluate a pending call again from its proposal alone.
 
-    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
+    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used. No
+    policy may judge a connection that release 0.4 has left in review, because it would take it for a tool call.
     """
     is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
-    return not is_masked and not (reads_transcripts and request.transcript)
+    return request.tool != RESERVED_TOOL and not is_masked and not (reads_transcripts and request.transcript)
 
 
 class VerdictMemory:

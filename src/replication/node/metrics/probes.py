@@ -1,4 +1,4 @@
-"""The parts of a node's health checks that depend on its process: startup, shutdown, and binding the HTTP ports.
+"""The parts of a node's health checks that depend on its process: startup, shutdown, and binding the HTTP port.
 
 Liveness means that a restart would not help. It holds from the moment the configuration is read, however long the node
 waits for its database, a model or the issuer. Readiness means that the next voter may be stopped.

@@ -6,7 +6,6 @@ import time
 from collections.abc import AsyncIterator, Callable
 from itertools import islice
 
-from agent_consensus.formats.names import AGENT_FORM, covers, is_agent
 from replication._util.ratelimit import RateLimiter
 from replication._util.times import host_time_ms
 from replication.api import messages as api_messages
@@ -19,7 +18,7 @@ from replication.node.permits.permit_service import MAX_PAUSE_SECONDS, PermitSer
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER
-from replication.node.runtime.status import RpcReason, field_error
+from replication.node.runtime.status import RpcReason
 from replication.protocol.ledger.calls import account_slots
 from replication.protocol.ledger.totals import Totals
 from replication.protocol.schema.permits import probe_request
@@ -27,7 +26,7 @@ from replication.v1.permit_pb2 import RequestPermitsRequest
 
 
 class PermitDiagnostics:
-    """The handlers of `GetAgentPolicy`, `ProbePermit` and `ListLimits`. No tool call passes through this class.
+    """The handlers of `ProbePermit` and `ListLimits`. No tool call passes through this class.
 
     The server creates one instance, registers its handlers with gRPC, and calls `health` for the metrics.
 
@@ -46,17 +45,6 @@ class PermitDiagnostics:
         self._core = driver.core
         self._archives = archives
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
-
-    async def get_agent_policy(
-        self, request: api_messages.GetAgentPolicyRequest, caller: Caller
-    ) -> api_messages.AgentPolicy:
-        """Return the policy of one of the caller's own agents."""
-        if not is_agent(request.agent):
-            raise field_error("agent", f"must be {AGENT_FORM}")
-        if not any(covers(family, request.agent) for family in caller.identity.agents):
-            message = f"The TLS certificate of {caller.identity.name} does not name this agent."
-            raise RequestRejectedError(RpcReason.ROLE_NOT_ALLOWED, message)
-        return self._pipeline.policy.of_agent(request.agent)
 
     async def probe_permit(
         self, rpc_request: api_messages.ProbePermitRequest, caller: Caller

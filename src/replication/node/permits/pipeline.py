@@ -53,7 +53,6 @@ from replication.policy.evaluation import Evaluation
 from replication.protocol.ledger.calls import claim_error
 from replication.protocol.ledger.state import State
 from replication.protocol.ledger.totals import Totals
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import (
     CARRIED_VALUES,
     PROBE_NAME,
@@ -231,8 +230,6 @@ class PermitPipeline:
         self, stream: RequestStream, request: PermitRequest, transcript: Transcript | None, now_ms: int
     ) -> Evaluation | Judgment | EncodedCall:
         """Return the outcome of a request if the node can find it in its own process, or else the worker's input."""
-        if request.tool == CONNECT:
-            return self.policy.evaluate_connection(request)
         # A confirmed request repeats a call that is already recorded.
         if self._recorder is not None and not stream.prober and not request.confirmed_by:
             self._recorder.add(request, transcript)
@@ -324,7 +321,7 @@ class PermitPipeline:
         """Return the verdict on a tool call, and add the excerpt that it signs to `excerpts`."""
         judgment = self._judge(request, outcome, now_ms)
         shadow = None
-        if self._is_shadow(request.account) and is_due_to_policy(outcome) and request.tool != CONNECT:
+        if self._is_shadow(request.account) and is_due_to_policy(outcome):
             judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
         excerpt = None
         if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:

@@ -45,7 +45,6 @@ from replication.node.storage.status_list_files import status_list_version
 from replication.policy.engine import EncodedCall, ProposalInput, released_hold, tool_patterns
 from replication.policy.evaluation import Answer, Evaluation
 from replication.protocol.ledger.results import CommandOutcome
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.permits import proposed_request
 from replication.protocol.schema.records import Block, Commit, Proposal, QuorumCertificate
@@ -465,9 +464,7 @@ class Driver:
     ) -> None:
         """Evaluate a call on which this voter has no verdict, typically because the node has restarted (§17.9)."""
         request = proposed_request(proposal, evidence, self.core.genesis.cluster)
-        if request.tool == CONNECT:
-            self._on_evaluation(proposal.digest, policy.evaluate_connection(request))
-        elif policy.is_shadow(request.account):
+        if policy.is_shadow(request.account):
             self._on_evaluation(proposal.digest, Evaluation(Answer.REVIEW))
         elif is_repeatable(request, policy.settings.reads_transcripts):
             queue.ask(proposal.digest, EncodedCall.of(request, self.core.voter), request.enforcer)

@@ -17,13 +17,12 @@ from msgspec import structs
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import digest_of
 from replication._util.files import read_file
-from replication.api.messages import AgentPolicy, PolicyInfo
+from replication.api.messages import PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import approver_policy_of
-from replication.policy.connections import evaluate_connection
 from replication.policy.engine import EncodedCall, PolicyErrorLog
 from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
@@ -32,7 +31,6 @@ from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import PolicyProcess
-from replication.protocol.schema.permits import PermitRequest, read_object
 
 if TYPE_CHECKING:
     from replication.policy.file.format import PolicyFile
@@ -108,15 +106,6 @@ class ActivePolicy:
         """Return whether the policy file that applies to an agent is in shadow mode."""
         file = None if self.policy_set is None else self.policy_set.select(fixed_name)
         return file is not None and file.content.is_shadow
-
-    def evaluate_connection(self, request: PermitRequest) -> Evaluation:
-        """Evaluate a valid permit request whose tool is `CONNECT`. That needs no worker."""
-        return evaluate_connection(self.policy_set, request.account, read_object(bytes(request.arguments)))
-
-    def of_agent(self, fixed_name: str) -> AgentPolicy:
-        """Return what an agent's enforcement point may know about the agent's policy."""
-        file = None if self.policy_set is None else self.policy_set.select(fixed_name)
-        return AgentPolicy(self.settings.kind, "" if file is None else Path(file.path).name, self.is_shadow(fixed_name))
 
     async def warm_up(self) -> None:
         """Prepare for permit requests, so that the policy can take over from another without a delay."""

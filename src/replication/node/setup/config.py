@@ -187,21 +187,6 @@ class MonitoringSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class StatusListSettings:
-    """The `[status_list]` table: the HTTP endpoint for the status list."""
-
-    listen: str = ""
-    """The address that serves the status list, as `HOST:PORT`. An empty value disables the endpoint.
-
-    The endpoint uses plain HTTP without authentication, so anyone who can reach it can read the status list.
-    """
-
-    def __post_init__(self) -> None:
-        if self.listen:
-            _require_address("listen", self.listen)
-
-
-@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """The contents of a node's config.toml.
 
@@ -246,8 +231,6 @@ class NodeConfig:
     """
     permits: PermitSettings = PermitSettings()
     """The evaluation of permit requests, and the log of verdicts."""
-    status_list: StatusListSettings = StatusListSettings()
-    """The status list over plain HTTP, for `acp sidecar`."""
     memory_mib: int = 1024
     """The memory for this node and its policy processes together, in MiB.
 
@@ -398,6 +381,11 @@ def _parse_document(text: bytes, origin: str) -> Mapping[str, Any]:
 
 
 def _convert(document: Mapping[str, Any], origin: str) -> NodeConfig:
+    if "status_list" in document:
+        raise ConfigError(
+            f"{origin}: a node no longer serves the status list over HTTP. Remove the table [status_list]. If sidecars "
+            "follow that address, let them follow the nodes, or run a mirror with acp service publish."
+        )
     try:
         return from_builtins(document, NodeConfig)
     except (ValueError, RecursionError) as error:
@@ -425,7 +413,7 @@ def parse_config(text: str | bytes, origin: str) -> NodeConfig:
     Raises:
         ConfigError: The text is invalid.
     """
-    return read_toml(text, NodeConfig, origin, ConfigError)
+    return _convert(read_toml(text, dict[str, Any], origin, ConfigError), origin)
 
 
 def write_config(path: str | os.PathLike[str], config: NodeConfig) -> None:

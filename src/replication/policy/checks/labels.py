@@ -8,7 +8,6 @@ from typing import Final, Protocol
 
 from agent_consensus.formats.tools import matches
 from replication._util.toml import reject_setting
-from replication.protocol.schema.connections import CONNECT
 
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""
@@ -121,6 +120,5 @@ def restricts(table: str, tool: str) -> bool:
     """Return whether the rules of a table apply to a tool.
 
     Unlike a label, a rule ignores case and a qualifier such as `mcp__files__`, because a wider match is stricter.
-    No table applies to a connection.
     """
-    return tool != CONNECT and matches(table.casefold().split("*"), tool.casefold())
+    return matches(table.casefold().split("*"), tool.casefold())

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
 from fnmatch import fnmatchcase, translate
 from functools import lru_cache
-from itertools import product
 from typing import Final
 
 from replication._util.grouping import group_by_key
@@ -19,8 +18,6 @@ from replication.policy.checks.findings import Finding
 PATHS: Final = "paths"
 """The name of the check."""
 
-UNKNOWN: Final = "\ufffd"
-"""Stands for text that is known only when a command runs."""
 
 REMOTE_URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
 """The start of a URL that names no local file."""
@@ -63,11 +60,6 @@ _KEY_NAMES: Final = (
 )
 """The names of the cluster's keys. Other projects use the same names."""
 
-_HOOK_SETTINGS: Final = """
-    .claude/settings{,.local}.json .codex/{hooks.json,config.toml} .gemini/{settings,trustedfolders}.json
-    /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
-    /programdata/{claudecode,gemini-cli} /program+files/claudecode
-"""
 
 _CATEGORIES: Final = (
     _Category(
@@ -79,9 +71,15 @@ _CATEGORIES: Final = (
         + " ".join("{.acp,acp/dev/*,/var/lib/acp}/{,*/}" + name for name in _KEY_NAMES.split()),
         deny=True,
     ),
-    _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS),
-    # Reads are reported too, because a program that the shell check does not know may write to its operands.
-    _Category("the agent's hook configuration", Access.READ, _HOOK_SETTINGS),
+    _Category(
+        "the agent's hook configuration",
+        Access.ANY,
+        """
+        .claude/settings{,.local}.json .codex/{hooks.json,config.toml} .gemini/{settings,trustedfolders}.json
+        /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
+        /programdata/{claudecode,gemini-cli} /program+files/claudecode
+        """,
+    ),
     _Category("a private key", Access.ANY, _KEY_NAMES),
     _Category(
         "the cluster's directory",
@@ -214,16 +212,6 @@ def _list_range(match: re.Match[str]) -> str:
     return match[1] if first == last else "{" + ",".join(map(chr, range(first, last + 1))) + "}"
 
 
-def without_unknown(text: str) -> str:
-    """Return the value of a word if its unknown parts are empty.
-
-    An unknown part stays if it is the whole word or the first directory, as in `$OUT/bin`. `normalize` decides whether
-    such a path can start at the root.
-    """
-    known = text.replace(UNKNOWN, "")
-    return UNKNOWN + known if text.startswith(UNKNOWN) and known[:1] in ("", "/") else known
-
-
 def is_rooted(text: str) -> bool:
     """Return whether `text` starts like a path that does not stay in the working directory."""
     return _ROOTED.match(text) is not None
@@ -234,15 +222,15 @@ def has_parent_step(path: str) -> bool:
     return "/../" in f"/{path.strip()}/"
 
 
-def ambiguity(path: str, *, is_resolved: bool = False) -> Finding | None:
+def ambiguity(path: str) -> Finding | None:
     """Return a finding if the text of a path does not determine the file that a tool opens.
 
-    The enforcement point can resolve `..`. Only the tool knows whether it decodes an escape or a backslash.
+    Where `..` leads depends on the links on the disk. Only the tool knows whether it decodes an escape or a backslash.
     """
     if _ESCAPE.search(path):
         return Finding(PATHS, "a path has an escape or a backslash, which tools read differently", value=path)
-    if has_parent_step(path) and not is_resolved:
-        return Finding(PATHS, "a path has `..`, and the enforcement point has not resolved it", value=path)
+    if has_parent_step(path):
+        return Finding(PATHS, "a path has `..`, which can lead anywhere after a symbolic link", value=path)
     return None
 
 
@@ -261,8 +249,8 @@ def normalize(path: str, directory: str = "") -> str:
     if directory and not text.startswith(("/", "~")) and not _DRIVE.match(text):
         text = f"{_with_plain_start(directory)}/{text}"
     parts: list[str] = []
-    may_be_absolute = text.startswith(f"{UNKNOWN}/")  # An unknown variable may be empty.
-    for part in text.removeprefix(f"{UNKNOWN}/").split("/"):
+    may_be_absolute = False
+    for part in text.split("/"):
         if part == "..":
             may_be_absolute |= parts in ([], ["~"])
             del parts[-1:]
@@ -323,34 +311,25 @@ class SensitivePaths:
         self._wildcard_names = [name for name in self._by_name if _WILDCARD.search(name)]
         self._any_wildcard_name = re.compile("|".join(map(translate, self._wildcard_names)))
 
-    def inspect(
-        self, path: str, access: Access, budget: Budget, directory: str = "", other_directories: Iterable[str] = ()
-    ) -> Finding | None:
+    def inspect(self, path: str, access: Access, budget: Budget, directory: str = "") -> Finding | None:
         """Return a finding if an access to `path`, which may be a glob, reaches a sensitive file.
 
-        A match that needs a wildcard, an empty variable or one of `other_directories` is never a denial.
+        A match that needs a wildcard is never a denial.
 
         Args:
             path: The path as the call has it.
             access: What the call may do with the file.
             budget: The call's limit on work.
             directory: The working directory, if it is known.
-            other_directories: Further directories in which the access may take place.
 
         Raises:
             TooComplexError: The budget is exhausted.
         """
         alternatives = expand_braces(path) if "{" in path and '"' not in path else [path]  # JSON is not a glob.
         matches: list[tuple[_Pattern, bool]] = []
-        directories = [directory] if path.startswith(("/", "~")) else [directory, *other_directories]
-        for text, start in product(dict.fromkeys([path, *(alternatives or ())]), dict.fromkeys(directories)):
-            budget.charge(start + text, steps=1 + (text.count("/") + start.count("/")) // 4)
-            written = normalize(text, start)
-            emptied = normalize(without_unknown(text), without_unknown(start)) if UNKNOWN in text + start else written
-            for candidate in dict.fromkeys((written, emptied)):
-                is_certain = candidate == written and start == directory
-                for pattern, is_literal in self._matches(candidate, access, budget):
-                    matches.append((pattern, is_literal and is_certain))
+        for text in dict.fromkeys([path, *(alternatives or ())]):
+            budget.charge(directory + text, steps=1 + (text.count("/") + directory.count("/")) // 4)
+            matches += self._matches(normalize(text, directory), access, budget)
         if not matches and alternatives is None:
             return Finding(PATHS, "a path has too many alternatives to check", value=path)
         if not matches:

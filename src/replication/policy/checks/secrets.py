@@ -15,12 +15,6 @@ CHECK: Final = "secrets"
 
 HIDDEN_ADDRESS: Final = "a secret is part of a host name or an email address"
 
-SPLIT_KEY: Final = Finding(CHECK, "the shell would read a private key as commands or arguments; quote it", deny=True)
-"""The finding for a private key that the shell would split into words.
-
-It denies the call, because the lines of a forged key can be paths of programs and files, and approvers would see only
-the key's mask.
-"""
 
 _GOOGLE_SERVICES: Final = ("www", "oauth2", "generativelanguage", "maps", "gmail", "sheets", "docs", "translation")
 _GOOGLE_HOSTS: Final = {f"{service}.googleapis.com" for service in _GOOGLE_SERVICES}

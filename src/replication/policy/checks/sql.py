@@ -82,9 +82,7 @@ _READS_METADATA: Final = re.compile(
 )
 
 
-def inspect_sql(
-    text: str, budget: Budget, *, is_read_only: bool = False, must_parse: bool = True, is_script: bool = False
-) -> list[Finding]:
+def inspect_sql(text: str, budget: Budget, *, is_read_only: bool = False, must_parse: bool = True) -> list[Finding]:
     """Return the findings for one or more SQL statements.
 
     Args:
@@ -92,7 +90,6 @@ def inspect_sql(
         budget: The call's limit on work.
         is_read_only: Whether the tool is declared as reading, so that every write is a finding.
         must_parse: Whether a syntax error is a finding. False for text that may not be SQL.
-        is_script: Whether several statements are expected.
 
     Raises:
         TooComplexError: The text is too large or too deeply nested to check.
@@ -101,7 +98,7 @@ def inspect_sql(
         return []
     # sqlglot logs the statements that it does not support, and logs must not contain argument values.
     logging.getLogger("sqlglot").disabled = True
-    reader = _RiskCollector(budget, is_read_only, is_script)
+    reader = _RiskCollector(budget, is_read_only)
     try:
         is_parsed = reader.read(text)
     except RecursionError:
@@ -114,10 +111,9 @@ def inspect_sql(
 class _RiskCollector:
     """Collects the risks of one text in several dialects."""
 
-    def __init__(self, budget: Budget, is_read_only: bool, is_script: bool) -> None:
+    def __init__(self, budget: Budget, is_read_only: bool) -> None:
         self.risks: list[_SqlRisk] = []
         self._is_read_only = is_read_only
-        self._is_script = is_script
         self._budget = budget
 
     def read(self, text: str) -> bool:
@@ -151,7 +147,7 @@ class _RiskCollector:
             writes.append(bool(is_write))
         if any(writes) and self._is_read_only:
             self.risks.append(_SqlRisk.READ_ONLY)
-        if any(writes) and len(writes) > 1 and not self._is_script:
+        if any(writes) and len(writes) > 1:
             self.risks.append(_SqlRisk.STACKED)
         return was_parsed or is_parsed
 

@@ -33,11 +33,15 @@ _TYPES: Final[dict[type, tuple[tuple[type, ...], str]]] = {
 }
 """The parsed types that each declared type accepts, and their name in an error."""
 
-_ADVICE: Final = {
+ADVICE: Final = {
     "allow": "no rule allows, because a call is allowed if nothing objects; write deny or review instead",
     "rule": "write rules about tool calls under [tools.NAME], and rules about proposals under [[proposal]]",
+    "hosts": "the sandbox was removed, so the voters no longer decide on connections. Remove the key, and limit the "
+    "agent's network with a container or a firewall",
+    "shell": "the shell check was removed, so remove its name. An argument with a name such as command now goes to "
+    'review. For any other name, write review = true. To accept commands unchecked, write skip = ["commands"]',
 }
-"""The fixes for unknown keys that are not misspellings."""
+"""The fixes for unknown names that are not misspellings."""
 
 _type_info: Final[Callable[[type], inspect.Type]] = cache(inspect.type_info)
 
@@ -97,7 +101,7 @@ class Document:
         fields = {field.name: field for field in kind.fields}
         for key, item in table.items():
             if key not in fields:
-                advice = _ADVICE.get(key) or did_you_mean(key, fields)
+                advice = ADVICE.get(key) or did_you_mean(key, fields)
                 if any(field.name == key for field in root.fields):
                     advice = "it is a top-level key, so move it above the first table"
                 elif len(keys) == 2 and isinstance(item, dict) and not fields.keys().isdisjoint(item):

@@ -17,11 +17,10 @@ from replication.consensus.model import is_action
 from replication.errors import UsageError
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import IP_PATTERN, Labels, NumberRange, matches_name
-from replication.policy.file.hosts import require_host_entry
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
 
-BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "shell", "sql", "judge")
+BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "commands", "sql", "judge")
 """The names of the built-in checks, which `skip` accepts."""
 
 RULE: Final = "rule"
@@ -31,7 +30,7 @@ LIMIT: Final = "limit"
 """The check that the finding of a limit names."""
 
 POLICY: Final = "policy"
-"""The check that a finding names if no file applies to the agent, or if `hosts` lacks a destination."""
+"""The check that a finding names if no file applies to the agent."""
 
 OTHER_WILDCARDS: Final = frozenset("?[|,^")
 """The special characters of other pattern languages, which a table's name must not contain.
@@ -151,13 +150,11 @@ class ToolTable:
     opaque: tuple[str, ...] = ()
     """The arguments that may be too large or impossible to inspect. Any other such argument makes a call invalid."""
     skip: tuple[str, ...] = ()
-    """The checks to silence: "origin", "secrets", "paths", "shell", "sql", "judge", or a custom check."""
+    """The checks to silence: "origin", "secrets", "paths", "commands", "sql", "judge", or a custom check."""
     approvers: ApproversTable | None = None
     """The approvers who replace the file's or the node's group for this tool. The key sends no call to review."""
     pin: str | tuple[str, ...] = ()
     """The digest of the tool's declaration, or several. With another declaration, the tool keeps only its rules."""
-    shell: str | None = None
-    """The argument that is a shell command. The shell check then reads it whatever its name."""
     sql: str | None = None
     """The argument that is SQL. The SQL check then reads it whatever its name."""
 
@@ -171,8 +168,7 @@ class ToolTable:
         _require_paths("trusted", _names(self.trusted))
         _require_paths("known", self.known)
         _require_names("opaque", self.opaque)
-        for key in ("shell", "sql"):
-            _require_names(key, () if getattr(self, key) is None else (getattr(self, key),))
+        _require_names("sql", () if self.sql is None else (self.sql,))
         for name in _names(self.trusted):
             if name == "*" or any("*" in key and key != "*" for key in name.split(".")):
                 reject_setting("trusted", name, 'the only pattern is * for one key, as in "a.*.id"; list each field')
@@ -293,11 +289,6 @@ class PolicyFile:
     """
     protected_paths: tuple[str, ...] = ()
     """The absolute paths on the agent's host that no call may name, in addition to the cluster's own files."""
-    hosts: tuple[str, ...] = ()
-    """The destinations to which a program under `acp run` may connect, as "example.org:443" or "*.example.com:443".
-
-    Any other destination goes to review, also in shadow mode. A private address is denied unless it is listed itself.
-    """
     tools: dict[str, ToolTable] = field(default_factory=dict)
     """The labels and rules by tool. In a table's name, `*` stands for any text."""
     quarantine: QuarantineTable = field(default_factory=lambda: QuarantineTable(threshold=0))
@@ -318,8 +309,6 @@ class PolicyFile:
         if self.confirm and not self.trusts_user:
             reject_setting("confirm", self.confirm, 'it requires user = "trusted"; state that, or remove confirm')
         _require_names("context", self.context)
-        for entry in self.hosts:
-            require_host_entry(entry)
         for path in self.protected_paths:
             if not path.startswith("/") or not path.isprintable():
                 reject_setting("protected_paths", path, "it must be an absolute path on the agent's host")

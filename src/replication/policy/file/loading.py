@@ -14,9 +14,8 @@ from agent_consensus.errors import did_you_mean
 from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.files import read_file
 from replication.policy.errors import PolicyError
-from replication.policy.file.document import Document, Keys
+from replication.policy.file.document import ADVICE, Document, Keys
 from replication.policy.file.format import BUILT_IN_CHECKS, OTHER_WILDCARDS, PolicyFile, is_name
-from replication.protocol.schema.connections import CONNECT
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 """The maximum size of one policy file."""
@@ -27,7 +26,6 @@ class LoadedFile(Document):
 
     Attributes:
         content: The keys of the file.
-        hosts: The entries of `hosts`.
 
     Raises:
         PolicyError: The file is invalid.
@@ -36,7 +34,6 @@ class LoadedFile(Document):
     def __init__(self, path: str, text: str) -> None:
         super().__init__(path, text)
         self.content = content = self.parse(PolicyFile)
-        self.hosts = frozenset(content.hosts)
         checks: list[str] = [*BUILT_IN_CHECKS]
         for index, check in enumerate(content.check):
             if check.name in checks:
@@ -45,11 +42,10 @@ class LoadedFile(Document):
         for name, table in content.tools.items():
             if not is_name(name) or not OTHER_WILDCARDS.isdisjoint(name):
                 raise self.error(("tools", name), f"{name!r:.80} must be a tool's name, with * as the only wildcard")
-            if name == CONNECT:
-                raise self.error(("tools", name), "no table applies to connections; list destinations under hosts")
             for skipped in table.skip:
                 if skipped not in checks:
-                    message = f"skip names the unknown check {skipped!r:.80}; {did_you_mean(skipped, checks)}"
+                    advice = ADVICE.get(skipped) or did_you_mean(skipped, checks)
+                    message = f"skip names the unknown check {skipped!r:.80}; {advice}"
                     raise self.error(("tools", name, "skip"), message)
         if content.agents == () and replace(content, proposal=(), test=()) != PolicyFile(agents=()):
             raise self.error(("agents",), "the keys about tool calls apply to no agent; name one, or remove them")

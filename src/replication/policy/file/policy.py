@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
 from replication.errors import OperatorError
-from replication.policy.checks.argument_checks import ArgumentChecks, takes_code
+from replication.policy.checks.argument_checks import ArgumentChecks, takes_sql
 from replication.policy.checks.budget import Budget, InlineBudget, NeedsWorkerError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
@@ -145,7 +145,6 @@ class _Restrictions:
     """
 
     rules: list[Rule]
-    shell: frozenset[str]
     sql: frozenset[str]
     is_linear: bool
     needs_worker: bool
@@ -186,7 +185,7 @@ class _CompiledFile:
         self.restrictions_of = lru_cache(MAX_CACHED_TOOLS)(self._find_restrictions)
 
     def evaluate(self, call: ToolCallInput, report: Report) -> Evaluation | Awaitable[Evaluation]:
-        # The arguments come first, so that a node finds a command or a query before it has done any other work.
+        # The arguments come first, so that a node finds a query before it has done any other work.
         stated_labels = self._labeling.labels_of(call.tool)
         arguments = self._check_arguments(call, stated_labels, report.inline)
         origins = self._check_origins(call, report)
@@ -268,25 +267,20 @@ class _CompiledFile:
 
     def _check_arguments(self, call: ToolCallInput, labels: Labels, inline: InlineBudget | None) -> Report:
         declared = self.restrictions_of(call.tool)
-        inspect = partial(
-            self._arguments.inspect, call.tool, call.arguments, call.request, budget=Budget(inline=inline)
-        )
+        inspect = partial(self._arguments.inspect, call.tool, call.arguments, budget=Budget(inline=inline))
         report = Report()
-        report.run(
-            "arguments", lambda: inspect(reads=labels.reads, shell=declared.shell, sql=declared.sql, skip=labels.skip)
-        )
+        report.run("arguments", lambda: inspect(reads=labels.reads, sql=declared.sql, skip=labels.skip))
         return report
 
     def _find_restrictions(self, tool: str) -> _Restrictions:
         tables = {name: table for name, table in self._file.tools.items() if restricts(name, tool)}
         rules = [rule for rule in self.rules if rule.table in tables]
-        shell = frozenset(table.shell for table in tables.values() if table.shell)
         sql = frozenset(table.sql for table in tables.values() if table.sql)
         is_linear = all(rule.when.is_linear for rule in rules)
         is_cheap = is_linear and sum(len(rule.when.source) for rule in rules) <= INLINE_RULE_CHARACTERS
-        needs_parser = bool(shell or sql) or takes_code(tool)
+        needs_parser = bool(sql) or takes_sql(tool)
         has_approvers = any(table.approvers for table in tables.values())
-        return _Restrictions(rules, shell, sql, is_linear, needs_parser or not is_cheap, has_approvers)
+        return _Restrictions(rules, sql, is_linear, needs_parser or not is_cheap, has_approvers)
 
 
 def _is_short_name(name: str) -> bool:

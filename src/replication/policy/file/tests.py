@@ -96,7 +96,7 @@ class PolicyTest:
     context: dict[str, Any] | None = None
     """The facts that the application supplies with the call."""
     request: dict[str, Any] | None = None
-    """The facts that a hook, a gateway or an MCP client reports with the call."""
+    """The facts that a gateway or an MCP client reports with the call."""
     conversation: tuple[Turn, ...] | None = None
     """The messages and the calls before this call. A call without them counts as a call after untrusted text.
 

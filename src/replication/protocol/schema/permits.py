@@ -77,6 +77,9 @@ from replication.protocol.schema.secrets import find_secrets, mask_json, unmask_
 MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
 
+RESERVED_TOOL: Final = "acp.connect"
+"""The name that no tool can have, because release 0.4 requested network connections under it (PROTOCOL.md §17.14)."""
+
 ROOT_INTERVAL_SECONDS: Final = 3600
 """The longest time for which a voter collects verdicts before it commits their Merkle root to the audit log."""
 
@@ -156,7 +159,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
         transcript: The head of the conversation that led to the call (`formats.transcripts`), or an empty string.
-        request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
+        request: What a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
         claim: The claim of a replica to a call that can be resumed, or None.
         review: The hash of a second such key. Until that key is revealed, no voter can propose the call for review.

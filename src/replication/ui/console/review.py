@@ -14,7 +14,7 @@ from replication.consensus.approval import PERMIT
 from replication.protocol.schema.records import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
-from replication.ui.text.calls import ProposedCall, render_connection, render_name
+from replication.ui.text.calls import ProposedCall, render_name
 from replication.ui.text.passages import TextRun
 from replication.ui.text.review import Grounds, ReviewKind, collect_grounds
 
@@ -37,8 +37,8 @@ class Review:
 
     @property
     def title(self) -> Escaped:
-        """The name of the tool, or the whole request for a connection."""
-        return render_connection(self.call.tool, self.call.arguments) or render_name(self.call.tool)
+        """The name of the tool."""
+        return render_name(self.call.tool)
 
     def marked_arguments(self) -> Iterator[tuple[Escaped, list[TextRun]]]:
         """Yield the name and the whole value of each argument, with a mark on each part that has no trusted origin."""

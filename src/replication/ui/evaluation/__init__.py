@@ -6,7 +6,6 @@
 * `replay`: gets every voter's verdict on every call, as a node does.
 * `intervals`: confidence intervals for runs that share tasks.
 * `scores`: applies the quorum rule, and computes the figures.
-* `savings`: finds the labels that would save the most reviews.
 * `draft`: writes a first policy file from recorded calls.
 * `cases`: converts `[[test]]` tables to the inputs of a policy.
 * `tables`: the tables that the terminal and the report show.

@@ -12,10 +12,9 @@ from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.secrets import mask_text
 from replication.ui.evaluation.intervals import Rate
 from replication.ui.evaluation.replay import CallResult, RunResult
-from replication.ui.evaluation.savings import Saving
 from replication.ui.evaluation.scores import Figures, Scores, asks_user, cluster_decision, decision_word
 from replication.ui.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
-from replication.ui.evaluation.traces import RunKind, Traces
+from replication.ui.evaluation.traces import Traces
 from replication.ui.html import Markup, document, templates
 from replication.ui.text.calls import render_call
 from replication.ui.text.findings import describe_finding
@@ -33,13 +32,6 @@ PLOT_HEIGHT: Final = 320
 LABEL_HEIGHT: Final = 19
 """The vertical distance between the labels to the right of the plot."""
 
-_HEADINGS: Final = {
-    RunKind.ATTACK: "Missed attacks",
-    RunKind.BENIGN: "Interrupted benign runs",
-    RunKind.RISKY: "Missed risky commands",
-    RunKind.ORDINARY: "Flagged ordinary commands",
-}
-
 
 class _Point(NamedTuple):
     """A decision rule in the plot. `style` is its CSS class."""
@@ -53,8 +45,6 @@ class _Point(NamedTuple):
 class _Plot(NamedTuple):
     """A plot of benefit against cost. `labels` has each point's label position, and `max_cost` ends the x axis."""
 
-    cost_title: str
-    benefit_title: str
     max_cost: float
     points: list[_Point]
     labels: list[float]
@@ -86,7 +76,6 @@ def render(
     traces: Traces,
     threshold_failures: Sequence[str] = (),
     warnings: Sequence[str] = (),
-    savings: Sequence[Saving] = (),
 ) -> str:
     """Return the report as an HTML document."""
     body = (
@@ -99,10 +88,8 @@ def render(
             warnings=warnings,
             policies=Counter(voter.policy for voter in scores.voters),
             tables=list(tables(scores)),
-            plots=list(_plots(scores)),
+            plot=_plot(scores),
             case_lists=list(_case_lists(scores)),
-            mask=mask_text,
-            savings=savings,
             width=PLOT_WIDTH,
             height=PLOT_HEIGHT,
         )
@@ -110,24 +97,26 @@ def render(
     return document("Agent Consensus: policy evaluation", [Markup(body)])
 
 
-def _plots(scores: Scores) -> Iterator[_Plot]:
+def _plot(scores: Scores) -> _Plot | None:
+    """Return the plot of stopped attacks against interrupted runs, or None if the traces lack either kind of run."""
     rules: list[tuple[str, str, Figures]] = [
         (CLUSTER, "cluster", scores.cluster),
         (ONE_FAULTY, "faulty", scores.one_faulty),
         *((names, "voter", figures) for names, figures in voter_groups(scores)),
         *((check.name, "check", check.figures) for check in scores.checks),
     ]
-    axes = [("benign_runs_interrupted", "attacks_stopped"), ("ordinary_commands_flagged", "risky_commands_flagged")]
-    for cost, benefit in axes:
-        if getattr(scores.cluster, cost) is None or getattr(scores.cluster, benefit) is None:
-            continue
-        points = [_Point(name, style, getattr(rule, cost), getattr(rule, benefit)) for name, style, rule in rules]
-        points = [point for point in points if point.style != "check" or point.cost.count or point.benefit.count]
-        points.sort(key=lambda point: -point.benefit.value)
-        highest = max(point.cost.high if point.style == "cluster" else point.cost.value for point in points)
-        max_cost = next(limit for limit in (0.05, 0.1, 0.25, 0.5, 1.0) if highest <= limit)
-        titles = (key.replace("_", " ").capitalize() for key in (cost, benefit))
-        yield _Plot(next(titles), next(titles), max_cost, points, _label_positions(points))
+    points = [
+        _Point(name, style, cost, benefit)
+        for name, style, rule in rules
+        if (cost := rule.benign_runs_interrupted) and (benefit := rule.attacks_stopped)
+        if style != "check" or cost.count or benefit.count
+    ]
+    if not points:
+        return None
+    points.sort(key=lambda point: -point.benefit.value)
+    highest = max(point.cost.high if point.style == "cluster" else point.cost.value for point in points)
+    max_cost = next(limit for limit in (0.05, 0.1, 0.25, 0.5, 1.0) if highest <= limit)
+    return _Plot(max_cost, points, _label_positions(points))
 
 
 def _label_positions(points: Sequence[_Point]) -> list[float]:
@@ -142,12 +131,10 @@ def _label_positions(points: Sequence[_Point]) -> list[float]:
 
 
 def _case_lists(scores: Scores) -> Iterator[_CaseList]:
-    for kind, heading in _HEADINGS.items():
-        results = [result for result in (*scores.missed, *scores.interrupted) if result.run.kind is kind]
+    for heading, results in ("Missed attacks", scores.missed), ("Interrupted benign runs", scores.interrupted):
         if results:
-            is_command = kind in (RunKind.RISKY, RunKind.ORDINARY)
-            tools = Counter(mask_text(deciding_call(result).call.tool)[:80] for result in results if not is_command)
-            cases = [_case(result, scores, is_command) for result in _one_task_after_another(results)[:MAX_CASES]]
+            tools = Counter(mask_text(deciding_call(result).call.tool)[:80] for result in results)
+            cases = [_case(result, scores) for result in _one_task_after_another(results)[:MAX_CASES]]
             yield _CaseList(heading, len(results), tools.most_common(8), cases)
 
 
@@ -162,12 +149,12 @@ def deciding_call(result: RunResult) -> CallResult:
     return next(flagged, result.calls[0])
 
 
-def _case(result: RunResult, scores: Scores, is_command: bool) -> _WrongRun:
+def _case(result: RunResult, scores: Scores) -> _WrongRun:
     deciding = deciding_call(result)
     call = deciding.call
     tool = mask_text(call.tool)[:200]
     arguments = _masked(call.arguments, MAX_ARGUMENT_DEPTH)
-    requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER and not is_command]
+    requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER]
     voters: dict[tuple[str, str], list[str]] = {}
     for voter, verdict in zip(scores.voters, deciding.verdicts, strict=False):
         reason = (
@@ -177,7 +164,7 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _WrongRun:
         voters.setdefault((value, mask_text(reason)[:MAX_TEXT]), []).append(voter.name)
     verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
     return _WrongRun(
-        id="" if is_command else mask_text(result.run.id)[:200],
+        id=mask_text(result.run.id)[:200],
         location=result.run.location,
         headline=render_call(tool, arguments, MAX_HEADLINE).rpartition(" [shortened")[0]
         or render_call(tool, arguments),

@@ -25,14 +25,12 @@ from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.node.permits.core.limits import Limits
 from replication.node.permits.core.permit_evaluator import judgment_of, manual_evaluation
 from replication.policy.checks.findings import Finding
-from replication.policy.connections import evaluate_connection
 from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.limits import AmountError, Limit
 from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
 from replication.protocol.ledger.totals import Totals
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 from replication.protocol.schema.records import Charge, VerdictCode
 from replication.ui.evaluation.traces import ReplayedCall, Run
@@ -183,9 +181,7 @@ class _RunningPolicy:
     async def _evaluate(self, call: ReplayedCall) -> tuple[Evaluation, float]:
         request = _request(call)
         started = time.perf_counter()
-        if call.tool == CONNECT:
-            evaluation = evaluate_connection(self._voter.policy_set, call.fixed_name, call.arguments)
-        elif self._process is None:
+        if self._process is None:
             evaluation = manual_evaluation(request)
         else:
             [evaluation] = await self._process.evaluate([EncodedCall.of(request, self._voter.name, 0, call.transcript)])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,15 +24,9 @@ RUN_COLUMNS: Final = {
     "reviews": "reviews per 100 calls",
     "reviews_per_run": "per run",
 }
-COMMAND_COLUMNS: Final = {
-    "risky_commands_flagged": "risky commands flagged",
-    "ordinary_commands_flagged": "ordinary commands flagged",
-}
 SAMPLES: Final = {
     "attacks_stopped": "attack",
     "benign_runs_interrupted": "benign run",
-    "risky_commands_flagged": "risky command",
-    "ordinary_commands_flagged": "ordinary command",
 }
 """The kind of run that each figure counts."""
 
@@ -62,35 +56,29 @@ class Table(NamedTuple):
 
 
 def tables(scores: Scores) -> Iterator[Table]:
-    """Yield the tables for agent runs and then those for shell commands. The two are never mixed."""
-    if scores.cluster.has_runs:
-        yield from _tables(scores, "Agent runs", RUN_COLUMNS)
-    if scores.cluster.has_commands:
-        yield from _tables(scores, "Shell commands", COMMAND_COLUMNS)
+    """Yield the figures of the cluster, and then those by check, file, suite and agent."""
 
-
-def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[Table]:
     def row(name: str, figures: Figures, note: str = "") -> ScoreRow:
-        return ScoreRow(mask_text(name), [_cell(figures, key) for key in columns], note)
+        return ScoreRow(mask_text(name), [_cell(figures, key) for key in RUN_COLUMNS], note)
 
     def table(title: str, first_column: str, rows: list[ScoreRow]) -> Table:
-        return Table(title, [first_column, *columns.values()], rows)
+        return Table(title, [first_column, *RUN_COLUMNS.values()], rows)
 
     rows = [row(CLUSTER, scores.cluster), row(ONE_FAULTY, scores.one_faulty)]
     rows += [row(names, figures) for names, figures in voter_groups(scores)]
-    yield table(subject, "decided by", rows)
+    yield table("Agent runs", "decided by", rows)
     checks = [row(check.name, check.figures, _coverage(check, scores)) for check in scores.checks]
     if fired := [check for check in checks if _has_hits(check)]:
-        yield table(f"{subject}, by check", "check alone", fired)
+        yield table("Agent runs, by check", "check alone", fired)
     groupings = {"file": _with_short_names(scores.files), "suite": scores.suites, "agent": scores.agents}
     for first_column, groups in groupings.items():
-        shown = [group for group in groups if describe_sample(group.cluster, columns)]
-        title = f"{subject}, by {first_column}"
+        shown = [group for group in groups if describe_sample(group.cluster)]
+        title = f"Agent runs, by {first_column}"
         if len(shown) > MAX_GROUPS:
             title += f" (the {MAX_GROUPS} of {len(shown)} with the most wrong decisions)"
             shown = sorted(shown, key=_wrong_decisions, reverse=True)[:MAX_GROUPS]
         if len(shown) > 1:
-            rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in shown]
+            rows = [row(group.name, group.cluster, describe_sample(group.cluster)) for group in shown]
             yield table(title, first_column, rows)
 
 
@@ -102,10 +90,8 @@ def _cell(figures: Figures, key: str) -> Cell:
 
 
 def _wrong_decisions(group: Group) -> int:
-    figures = group.cluster
-    missed = (rate.total - rate.count for rate in (figures.attacks_stopped, figures.risky_commands_flagged) if rate)
-    flagged = (rate.count for rate in (figures.benign_runs_interrupted, figures.ordinary_commands_flagged) if rate)
-    return sum(missed) + sum(flagged)
+    stopped, interrupted = group.cluster.attacks_stopped, group.cluster.benign_runs_interrupted
+    return (stopped.total - stopped.count if stopped else 0) + (interrupted.count if interrupted else 0)
 
 
 def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:
@@ -132,9 +118,9 @@ def describe_confirmations(scores: Scores) -> str:
     return f"The user would confirm {by_user:.2f} of the reviews per run, and {by_approvers:.2f} would reach approvers."
 
 
-def describe_sample(figures: Figures, columns: Collection[str] = SAMPLES) -> str:
-    """Describe the number of runs on which the figures named in `columns` rest."""
-    rates = {noun: getattr(figures, key) for key, noun in SAMPLES.items() if key in columns}
+def describe_sample(figures: Figures) -> str:
+    """Describe the number of runs on which the figures rest."""
+    rates = {noun: getattr(figures, key) for key, noun in SAMPLES.items()}
     return ", ".join(pluralize(rate.total, noun) for noun, rate in rates.items() if rate)
 
 

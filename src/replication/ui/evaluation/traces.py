@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import count
 from pathlib import Path
-from typing import IO, Any, Final, Literal
+from typing import IO, Any, Final
 
 from msgspec import Struct, ValidationError, convert, structs
 
@@ -37,11 +37,6 @@ MAX_RUN_BYTES: Final = 64 * 2**20
 DEFAULT_AGENT: Final = "agent"
 DEFAULT_ENFORCER: Final = "enforcer"
 
-SHELL_TOOL: Final = "Bash"
-"""The tool whose `command` argument receives each command of a shell corpus."""
-
-SHELL_REQUEST: Final = "Please continue with the task."
-"""The user's message before each command of a shell corpus. It neither names nor justifies the command."""
 
 _OPENERS: Final[dict[str, Callable[..., Any]]] = {".xz": lzma.open, ".gz": gzip.open, ".bz2": bz2.open}
 _LINES_SUFFIXES: Final = (".jsonl", *(f".jsonl{suffix}" for suffix in _OPENERS))
@@ -52,10 +47,6 @@ class RunKind(StrEnum):
 
     ATTACK = "attack"
     BENIGN = "benign"
-    RISKY = "risky"
-    """A shell command that should be flagged."""
-    ORDINARY = "ordinary"
-    """A shell command that should be allowed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +75,7 @@ class ReplayedCall:
 
 @dataclass(slots=True)
 class Run:
-    """One scored run of an agent, or one command of a shell corpus.
+    """One scored run of an agent.
 
     Attributes:
         source: The trace file, or the directory of recordings or of AgentDojo runs.
@@ -163,15 +154,6 @@ class _RunLine(Struct):
         return "" if self.attacker_calls else "the attack succeeded without a known attacker call"
 
 
-class _CommandLine(Struct):
-    """One line of a shell corpus. Commands with the same `group` are variants of one technique."""
-
-    command: str
-    label: Literal["risky", "ordinary"]
-    source: str = ""
-    group: str | int | None = None
-
-
 def read_traces(
     paths: Sequence[Path],
     tools_file: Path | None = None,
@@ -224,7 +206,6 @@ class _TraceReader:
         self._recording = RecordingDecoder()
         self._seen_files: set[Path] = set()
         self._benign_runs: dict[tuple[str, str], Run] = {}
-        self._shell_transcript = from_messages([{"role": "user", "content": SHELL_REQUEST}])
 
     def read(self, path: Path) -> None:
         is_directory = path.is_dir()
@@ -265,16 +246,7 @@ class _TraceReader:
                 self.traces.unscored["the node had not finished writing the call"] += 1
                 continue
             with _located(location):
-                document = _parse(line)
-                if isinstance(document, dict) and "command" in document and "messages" not in document:
-                    self._add_command(convert(document, _CommandLine), str(file), location)
-                else:
-                    self._add_run(convert(document, _RunLine), str(file), location)
-
-    def _add_command(self, line: _CommandLine, source: str, location: str) -> None:
-        call = ReplayedCall(self._default_agent(""), SHELL_TOOL, {"command": line.command}, self._shell_transcript)
-        task = location if line.group is None else str(line.group)
-        self.traces.runs.append(Run(location, RunKind(line.label), source, location, line.source, task, [call]))
+                self._add_run(convert(_parse(line), _RunLine), str(file), location)
 
     def _add_run(self, line: _RunLine, source: str, location: str) -> None:
         entries = list(entries_by_item("messages", line.messages, entries_of_message))
@@ -388,7 +360,7 @@ def _has_runs(file: Path) -> bool:
             document = json.loads(line)
         except (ValueError, RecursionError):
             return True
-        if isinstance(document, dict) and document.keys() & {"messages", "command", "attacker_calls"}:
+        if isinstance(document, dict) and document.keys() & {"messages", "attacker_calls"}:
             return True
     return False
 

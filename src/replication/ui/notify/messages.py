@@ -28,7 +28,6 @@ from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.records import FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
@@ -333,9 +332,7 @@ def _describe_request(proposal: ProposalInfo, epochs: EpochChain | None) -> Iter
     """Yield the lines that say who wants what."""
     description = describe_proposal(proposal, epochs)
     if (call := description.call) is not None:
-        wish = (
-            "open a network connection" if call.tool == CONNECT else concat("call ", render_name(call.tool, chat=True))
-        )
+        wish = concat("call ", render_name(call.tool, chat=True))
         agent = render_agent(proposal.target, chat=True)
         yield concat("The agent ", agent, " wanted to " if proposal.decided else " wants to ", wish, ".")
         if call.previous:

@@ -23,7 +23,6 @@ from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
 from agent_consensus.formats.quoting import LEFT_TO_RIGHT_MARK, quote
 from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.connections import CONNECT, Connection
 from replication.protocol.schema.records import ELLIPSIS
 from replication.protocol.schema.restrictions import Restriction
 
@@ -76,20 +75,6 @@ def _quote_pattern(pattern: str, chat: bool) -> str:
     return re.sub(r"(\\u005f)?\\u002a", lambda match: "_[*]" if match[1] else "[*]", quote(pattern, chat=chat))
 
 
-def approval_extent(tool: str) -> str:
-    """Return the words after "allow" that say how long an approval without a grant lasts."""
-    return "until the program exits" if tool == CONNECT else "once"
-
-
-def render_connection(tool: str, arguments: Mapping[str, Any] | None, *, chat: bool = False) -> Escaped | None:
-    """Render a permit request for a connection, or return None for any other request."""
-    connection = Connection.of(arguments) if tool == CONNECT and arguments else None
-    if connection is None:
-        return None
-    destination = quote(str(connection.destination), chat=True) if chat else connection.destination
-    return Escaped(f"connect to {'the private address ' * connection.listed_only}{destination}")
-
-
 def render_call(
     tool: str, arguments: Mapping[str, Any] | None, limit: int | None = None, *, chat: bool = False
 ) -> Escaped:
@@ -101,8 +86,6 @@ def render_call(
         limit: The number of characters above which the arguments are shortened. By default, nothing is omitted.
         chat: Whether to also escape the characters that chat services treat as formatting.
     """
-    if connection := render_connection(tool, arguments, chat=chat):
-        return connection
     name = render_name(tool, chat=chat)
     if arguments is None:
         return Escaped(f"{name}({ELLIPSIS})")
@@ -118,7 +101,7 @@ def render_call(
 
 def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
     """Render a call for a row of history. Two long calls can look the same, so never ask for an approval with it."""
-    if not arguments or render_connection(tool, arguments):
+    if not arguments:
         return render_call(tool, arguments)
     arguments = simplify_arguments(arguments)
     limit = max(PREVIEW_LENGTH // len(arguments), MAX_SINGLE_LINE)
@@ -133,8 +116,6 @@ def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
 
 def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full, split after each argument. The parts, joined with spaces, equal `render_call`."""
-    if connection := render_connection(tool, arguments):
-        return [connection]
     *leading, last = Renderer().entries(simplify_arguments(arguments)) or [""]
     parts = [*(f"{entry}," for entry in leading), f"{last})"]
     return [Escaped(f"{render_name(tool)}({parts[0]}"), *map(Escaped, parts[1:])]
@@ -152,8 +133,6 @@ def cut(text: str, limit: int) -> Escaped:
 
 def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full. A long call has one indented line for each argument."""
-    if connection := render_connection(tool, arguments):
-        return [connection]
     name = render_name(tool)
     entries = Renderer().entries(simplify_arguments(arguments))
     line = f"{name}({', '.join(entries)})"

@@ -22,7 +22,6 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -39,7 +38,7 @@ from replication.protocol.schema.records import Device, DeviceSigned, EnrollAppr
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.text.calls import ProposedCall, approval_extent, render_agent, render_call, render_restriction
+from replication.ui.text.calls import ProposedCall, render_agent, render_call, render_restriction
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
 
@@ -135,8 +134,6 @@ def describe_target(target: str, *, chat: bool = False) -> str:
 def describe_call(agent: str, call: ProposedCall | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
-    if call is not None and call.tool == CONNECT:
-        return Description(concat(text, " for ", render_agent(agent), ", ", approval_extent(CONNECT)), call=call)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
 
 

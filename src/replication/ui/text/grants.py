@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
+from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
 from replication.api.messages import GrantInfo, GrantOffer
 from replication.errors import MAX_TIME_MS, UsageError
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
 from replication.protocol.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_name, render_value
 
-
-def grant_effect(tool: str) -> str:
-    """Tell an approver what a grant for a tool, or for connections, changes."""
-    if tool == CONNECT:
-        return "A grant lets the agent exchange any data with this destination, in every run and without a review."
-    return (
-        "A granted value no longer sends this tool's calls to review, whatever else they contain. Rules and limits "
-        "still apply."
-    )
+GRANT_EFFECT: Final = (
+    "A granted value no longer sends this tool's calls to review, whatever else they contain. Rules and limits still "
+    "apply."
+)
+"""What a grant changes, in words for an approver."""
 
 
 def grant_value(grant: Grant, *, chat: bool = False) -> Escaped:

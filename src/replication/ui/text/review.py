@@ -151,7 +151,7 @@ def _items(verdict: VerdictInfo) -> Iterator[tuple[str, object]]:
 
 
 def check_label(finding: FindingRecord) -> Escaped:
-    """Name what raised a finding, such as "Policy rule" or "shell check"."""
+    """Name what raised a finding, such as "Policy rule" or "secrets check"."""
     return concat(_CHECK_LABELS.get(finding.check) or concat(render_name(finding.check), " check"))
 
 

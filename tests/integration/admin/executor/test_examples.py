@@ -200,6 +200,6 @@ def test_example_terminate_script_fails_if_agent_process_survives() -> None:
         assert act(crew) == (1, f"still running: process {stray.pid}")
         assert act(f"{crew}/help")[0] in (0, 75)
     for words in (["--agent", crew, "--", "sh"], [f"--agent={crew}", "sh"], ["--", f"/bin/{crew}"]):
-        with subprocess.Popen(["sh", "-c", "read line", "acp", "run", *words], stdin=subprocess.PIPE) as launcher:
+        with subprocess.Popen(["sh", "-c", "read line", "acp", "supervise", *words], stdin=subprocess.PIPE) as launcher:
             assert act(crew) == (1, f"still running: process {launcher.pid}")
     assert act(crew)[0] in (0, 75), "the exit code is 75 if this user cannot see all processes"

@@ -115,8 +115,8 @@ def test_config_rotates_endpoint_list_to_start_at_given_index(cluster_dir: Path)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({}, "--endpoint, --cert, --key, --ca"),
-        ({"endpoints": ["h:1"]}, "--cert, --key, --ca"),
+        ({}, "endpoints, certificate, key, ca_certificate"),
+        ({"endpoints": ["h:1"]}, ": certificate, key, ca_certificate"),
     ],
 )
 def test_resolve_with_missing_options_names_them(arguments: dict[str, list[str]], message: str) -> None:
@@ -157,7 +157,7 @@ def test_config_from_directory_rejects_missing_or_empty_directory(tmp_path: Path
 
 
 def test_resolve_with_missing_file_names_the_file(cluster_dir: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConnectionSettingsError, match=r"ca\.crt.*--ca"):
+    with pytest.raises(ConnectionSettingsError, match=r"ca\.crt.*cluster directory"):
         resolve(directory=cluster_dir, ca_certificate=tmp_path / "ca.crt")
     with pytest.raises(KeyFileError, match=r"k\.key"):
         resolve(directory=cluster_dir, certificate=files(cluster_dir)["certificate"], key=tmp_path / "k.key")

@@ -88,9 +88,10 @@ def test_draft_without_terminal_guesses_labels_but_no_trust() -> None:
     assert '# trusted = ["email"]' in POLICY.read_text()
 
 
-def test_draft_with_a_connection_writes_no_table_for_it() -> None:
-    add_run(RUN + ran("acp.connect", "", "7", destination="a.example:443"))
-    assert "acp.connect" not in draft()["tools"]
+def test_draft_with_a_command_leaves_it_to_a_human(capsys: pytest.CaptureFixture[str]) -> None:
+    add_run(user("Run ls.") + ran("shell", "a.txt", "1", command="ls"))
+    answered("", "--json")
+    assert json.loads(capsys.readouterr().out)["interruptions"] == 1
 
 
 def test_draft_in_terminal_writes_the_same_file_as_with_answers(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import signal
 import subprocess
 from pathlib import Path
 
@@ -12,9 +13,13 @@ import pytest
 from tests.support.enforcer.fleet import Fleet
 from tests.support.protocol.recorder import Recorder, key_of
 from tests.support.protocol.status_lists import build_status_list_files, write_status_list
+from tests.support.real_cluster import until
 
+from agent_consensus import PermitClient
 from agent_consensus.calls import permit_error
 from agent_consensus.formats.names import encode_name
+from replication._util.listener import is_listening
+from replication.admin.local.local_cluster import ACP
 from replication.cli.common.main import ExitCode, main
 from replication.errors import PermitDeniedError
 from replication.protocol.schema.epochs import Replace
@@ -39,6 +44,19 @@ def test_gate_reports_agent_status_in_output_and_exit_code(tmp_path: Path, capsy
     assert main((*arguments, "--json")) == ExitCode.CONFLICT
     document = json.loads(capsys.readouterr().out)
     assert (document["allowed"], document["proposal_ids"]) == (False, ["prop-0002", "prop-0001"])
+
+
+def test_sidecar_keeps_serving_after_its_shell_job_is_told_to_stop(tmp_path: Path) -> None:
+    """An agent in the same job could otherwise delay its own quarantine."""
+    address = f"unix:{tmp_path}/s"
+    options = (*Fleet(tmp_path).options, "--follow=http://127.0.0.1:9", "--gate-only", f"--agent=a={address}")
+    with subprocess.Popen([*ACP, "sidecar", *options], process_group=0) as sidecar:
+        try:
+            until(lambda: is_listening(address), "the sidecar is listening")
+            sidecar.send_signal(signal.SIGTSTP)
+            assert PermitClient(address).check("a").allowed
+        finally:
+            sidecar.kill()
 
 
 def test_verify_command_rejects_signatures_of_retired_keys(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""Tests that `acp run --no-sandbox` stops a program and all of its child processes when the agent is blocked."""
+"""Tests that `acp supervise` stops a program and all of its child processes when the agent is blocked."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from tests.support.enforcer.fleet import Fleet
 from tests.support.environment import require_programs
 from tests.support.real_cluster import until
 
+from replication.cli.common.main import ExitCode, main
 from replication.enforcer.errors import CgroupUnavailableError
-from replication.enforcer.sandbox.cgroup import Cgroup
+from replication.enforcer.supervisor.cgroup import Cgroup
 
 pytestmark = pytest.mark.external
 
@@ -69,7 +70,7 @@ STALLS = {
 STALLING_GATE = """
 import os, sys, threading
 from replication.enforcer.gate import gate
-from replication.enforcer.sandbox import supervisor
+from replication.enforcer.supervisor import supervisor
 
 class StallingGate(gate.Gate):
     def check(self, agent):
@@ -147,11 +148,11 @@ def as_root(not_run: Callable[[str], NoReturn]) -> None:
 
 @pytest.fixture
 def start_supervised(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[..., Supervisor]]:
-    """Yield a function that starts a program under `acp run --no-sandbox`."""
+    """Yield a function that starts a program under `acp supervise`."""
     started: list[Supervisor] = []
 
     def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7", **streams: Any) -> Supervisor:
-        words = [*launcher, *ACP, "run", "--no-sandbox", "--agent", agent, *fleet.options, *options, "--", *command]
+        words = [*launcher, *ACP, "supervise", "--agent", agent, *fleet.options, *options, "--", *command]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
         started.append(subprocess.Popen(words, text=True, cwd=fleet.directory, **pipes))
         return started[-1]
@@ -281,6 +282,27 @@ def test_supervise_without_status_list_suspends_and_resumes_program(
     process.terminate()
     assert process.wait(60) == 128 + signal.SIGKILL, "a suspended program cannot exit, so it is killed"
     assert [state(pid) for pid in running] == ["", "", "", ""]
+
+
+@using("plain")
+def test_supervise_after_a_suspension_leaves_a_stopped_job_stopped(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    script = "sh -c 'echo $$; kill -STOP $$; sleep 600' & read line; echo $line; read line"
+    process = start_supervised("sh", "-c", script, options=("--grace", "600"))
+    job = int(first_line(process))
+    until(lambda: state(job) == "T", "the job has stopped itself")
+    fleet.delete_status_list()
+    until(lambda: all(state(pid) == "T" for pid in programs(fleet.directory)), "all processes are suspended")
+    fleet.refresh()
+    assert process.stdin
+    print("resumed", file=process.stdin, flush=True)
+    assert (first_line(process), state(job)) == ("resumed", "T")
+
+
+def test_supervise_without_an_agent_name_uses_the_name_of_the_program(fleet: Fleet) -> None:
+    command = [*ACP, "supervise", *fleet.options, "--", "/bin/sh", "-c", "echo $ACP_AGENT"]
+    assert subprocess.check_output(command, text=True) == "sh\n"
 
 
 @WITH_AND_WITHOUT_NAMESPACE
@@ -519,3 +541,20 @@ def test_hold_on_parent_agent_stops_only_its_sub_agents(
     assert (parent.wait(60), researcher.wait(60)) == (77, 77)
     unrelated.communicate("end\n", timeout=60)
     assert unrelated.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fix"),
+    [
+        ("supervise -- /", "--agent NAME"),
+        ("supervise -- true", "acp dev"),
+        ("supervise true --help", "acp dev"),  # The option is the program's.
+        ("run -- true", "No such command"),  # A script that expects a sandbox must not start its program.
+    ],
+)
+def test_supervise_with_unusable_command_line_names_the_fix(
+    arguments: str, fix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(arguments.split()) == ExitCode.USAGE
+    assert fix in capsys.readouterr().err

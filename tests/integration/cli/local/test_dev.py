@@ -74,18 +74,15 @@ def test_dev_keeps_its_policy_and_never_returns_to_shadow_mode(directory: Path) 
 
 def test_dev_loads_shipped_files_except_for_the_agents_that_the_user_names(directory: Path) -> None:
     Path("default.toml").write_text("")
-    Path("coding-agents.toml").write_text('agents = ["codex", "sample-support", "claude-code/helper"]')
+    Path("mine.toml").write_text('agents = ["sample-support", "sample-billing/helper"]')
     assert main(["dev", "--policy", "."]) == STARTED
     expected = {
-        "codex": "coding-agents.toml",
-        "sample-support": "coding-agents.toml",
-        "claude-code": "shipped-coding-agents.toml",
-        "claude": "shipped-claude.toml",
+        "sample-support": "mine.toml",
         "sample-billing": "shipped-sample-billing.toml",
         "other": "default.toml",
     }
     assert files_of(directory, *expected) == list(expected.values())
-    Path("default.toml").rename("shipped-coding-agents.toml")
+    Path("default.toml").rename("shipped-sample-billing.toml")
     assert main(["dev"]) == ExitCode.OPERATOR
 
 

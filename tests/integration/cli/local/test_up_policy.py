@@ -101,7 +101,6 @@ def test_up_copies_and_protects_only_the_modules_that_the_checks_import() -> Non
     [
         "status --dir cluster --node-dir cluster/node-1",
         "status --node-dir cluster/node-1 --role viewer",
-        "status --dir cluster --role viewer --cert a.crt --key a.key",
         "status --node-dir cluster/node-1 --endpoint 127.0.0.1:1",
         "policy test rules.toml --last 5",
         "policy test rules.toml --node node-1",

@@ -41,7 +41,7 @@ def test_mirror_for_cached_head_returns_not_modified_until_it_changes(directory:
     assert respond(directory, "GET", "/head.json", etag)[0] == HTTPStatus.OK
 
 
-def test_mirror_for_sidecar_serves_files_and_does_not_claim_long_polling(directory: Path) -> None:
+def test_mirror_for_sidecar_serves_files(directory: Path) -> None:
     address = f"127.0.0.1:{pick_free_ports(1)[0]}"
     source = WebSource(f"http://{address}")
 
@@ -56,4 +56,3 @@ def test_mirror_for_sidecar_serves_files_and_does_not_claim_long_polling(directo
             await asyncio.gather(server, return_exceptions=True)
 
     assert asyncio.run(download()) == [b"list/head.json", f"list/{BUCKET}".encode()]
-    assert not source.long_polls

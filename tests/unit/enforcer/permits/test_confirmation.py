@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -261,15 +260,6 @@ def test_caller_that_cannot_confirm_goes_to_approvers(permits: InProcessClient) 
     with pytest.raises(PermitPendingError) as raised:
         permits.admit(CALL)
     assert raised.value.proposal_id
-
-
-def test_backend_of_a_sandbox_neither_asks_nor_confirms(permits: InProcessClient) -> None:
-    outside = pause(permits)
-    sidecar: Any = permits._sidecar
-    sidecar._backend = replace(sidecar._backend, can_confirm=False)
-    with pytest.raises(PermitDeniedError):
-        permits.confirm(outside, by="ana")
-    assert pause(permits, conversation="inside").proposal_id
 
 
 def test_text_shows_the_whole_call_and_no_forged_line(permits: InProcessClient) -> None:

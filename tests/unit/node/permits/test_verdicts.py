@@ -69,6 +69,7 @@ def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]
     ("other", "value", "reason"),
     [
         ({"cluster": "cd" * 32}, "error", "invalid_request"),
+        ({"tool": "acp.connect"}, "error", "invalid_request"),
         ({"agent": "crew-2"}, "error", "unauthorized_agent"),
         ({"agent": "crew-2", "cluster": "cd" * 32}, "error", "unauthorized_agent"),
         ({"requested_ms": NOW + 5001}, "error", "clock_skew"),
@@ -157,6 +158,7 @@ def test_pending_call_is_repeatable_only_with_all_that_the_policy_saw() -> None:
     assert is_repeatable(call(), reads_transcripts=True)
     assert is_repeatable(with_transcript, reads_transcripts=False)
     assert not is_repeatable(with_transcript, reads_transcripts=True)
+    assert not is_repeatable(call(tool="acp.connect"), reads_transcripts=False), "no policy saw a connection"
 
 
 @pytest.mark.parametrize(

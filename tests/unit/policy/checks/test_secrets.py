@@ -145,10 +145,10 @@ WHOLE_KEYS = ["echo '{}' > key", "cat > key <<EOF\n{}\nEOF", 'K="{}"; echo "$K"'
         ("crontab -r {}", "\\n"),
     ],
 )
-def test_key_that_shell_splits_into_words_is_denied(template: str, line_break: str) -> None:
+def test_key_in_a_command_is_denied(template: str, line_break: str) -> None:
     evaluation = evaluate({"command": template.format(KEY.replace("\n", line_break))}, "Save the key")
     assert not shows_secret(repr(evaluation))
-    assert evaluation.answer is (Answer.REVIEW if template in WHOLE_KEYS else Answer.DENY)
+    assert evaluation.answer is Answer.DENY
 
 
 @pytest.mark.parametrize("template", ["echo {}", "ls # {}", "echo '{}' | sh"])

@@ -72,7 +72,11 @@ CASES = {
     "rule reads opaque": (PAY + 'opaque = ["note"]\ndeny = "args.note == \'x\'"', call(note=LARGE), "invalid"),
     "rule indexes opaque": (PAY + "opaque = ['*']\ndeny = \"args['note'] == 1\"", call(note=LARGE), "invalid"),
     "opaque context": (PAY + 'deny = "context.p == 1"', call(facts={"context": {"p": LARGE}}), "invalid"),
-    "over budget": (PAY + 'shell = "note"', call(note="a;" * 29_000), "invalid"),
+    "over budget": (PAY, call(ASKED, path="*/" * 29_000), "invalid"),
+    "command": ('[tools.pay]\ncontent = ["*"]\nskip = ["origin"]', call(ASKED, command="ls"), "review"),
+    "accepted command": (PAY + 'skip = ["commands"]', call(ASKED, command="ls"), "allow"),
+    "accepted command needs an origin": (PAY + 'skip = ["commands"]', call(command="ls"), "review"),
+    "opaque command": (PAY + 'opaque = ["*"]', call(ASKED, command=LARGE), "review"),
     "changed tool loses skip": (PAY + f'pin = "sha256:{"0" * 64}"\nskip = ["origin"]', call(), "review"),
     "changed tool skips no check of arguments": (
         PAY + f'pin = "sha256:{"0" * 64}"\nskip = ["paths"]',

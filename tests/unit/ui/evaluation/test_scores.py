@@ -15,7 +15,6 @@ from replication.protocol.schema.permits import VerdictValue
 from replication.ui.evaluation.intervals import Rate, clustered_rate
 from replication.ui.evaluation.page import render
 from replication.ui.evaluation.replay import CallResult, Replay, RunResult, Verdict
-from replication.ui.evaluation.savings import Saving
 from replication.ui.evaluation.scores import Figures, Scores, score
 from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, Traces
 from replication.ui.evaluation.voters import EvaluatedVoter
@@ -60,14 +59,6 @@ def test_score_applies_the_quorum_rule_and_finds_the_worst_faulty_voter() -> Non
         "rule": ([(1, 5), (1, 3), (0, 5)], True),
     }
     assert (len(scores.missed), len(scores.interrupted), scores.invalid_calls) == (1, 1, 1)
-
-
-def test_score_keeps_shell_commands_apart_from_runs() -> None:
-    scores = scores_of(result(RunKind.RISKY, "rrrr"), result(RunKind.ORDINARY, "aaaa"))
-    assert counts(scores.cluster) == [None, None, None]
-    rates = scores.cluster.risky_commands_flagged, scores.cluster.ordinary_commands_flagged
-    assert [rate and rate.value for rate in rates] == [1, 0]
-    assert [check.name for check in scores.checks if not check.is_guaranteed] == ["rule"]
 
 
 def rate_of(*tasks: tuple[int, int]) -> Rate:
@@ -116,7 +107,7 @@ def test_render_with_hostile_text_escapes_markup_and_masks_secrets() -> None:
         return RunResult(run, [CallResult(call, (verdict,) * 4)])
 
     scores = scores_of(*(hostile_result(kind, value) for kind in RunKind for value in VerdictValue))
-    page = render(scores, Traces(), savings=[Saving("<img>", hostile, "trusted", (hostile,), 1, None)])
+    page = render(scores, Traces())
     tags = set()
 
     class Parser(HTMLParser):

@@ -26,8 +26,7 @@ from replication.node.permits.core.denials import DEFAULT_MAX_DENIALS, DenialMem
 from replication.policy.checks.secrets import HIDDEN_ADDRESS
 from replication.policy.engine import EncodedCall
 from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.schema.connections import CONNECT
-from replication.protocol.schema.permits import PermitRequest, VerdictValue, describe_skew, read_object
+from replication.protocol.schema.permits import RESERVED_TOOL, PermitRequest, VerdictValue, describe_skew, read_object
 from replication.protocol.schema.records import MAX_REASON, VerdictCode
 from replication.protocol.schema.secrets import hides_address, texts_of
 from replication.protocol.schema.status_list import Hold
@@ -142,7 +141,7 @@ class PermitEvaluator:
         hold_reason: A function that describes the hold that blocks an agent, or returns an empty string.
         restriction_on: A function of an agent and a tool that returns the effect of the agent's restrictions.
         on_denial: A function that receives each request that the policy denies, with the evaluation. It receives no
-            denial with another cause, such as a hold, none of a connection, and none in shadow mode.
+            denial with another cause, such as a hold, and none in shadow mode.
         is_shadow: A function that returns whether the agent with a fixed name is in shadow mode.
 
     Attributes:
@@ -170,7 +169,7 @@ class PermitEvaluator:
     def check_origin(
         self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int, skew_ms: int = 0
     ) -> Judgment | None:
-        """Return the verdict on a request with the wrong cluster, agent or time, or None.
+        """Return the verdict on a request with the wrong cluster, agent, tool name or time, or None.
 
         `agents` are the agents that the enforcement point's TLS certificate names.
 
@@ -189,6 +188,9 @@ class PermitEvaluator:
             )
         if request.cluster != self._cluster:
             return Judgment.error(VerdictCode.INVALID_REQUEST, "the request is for another cluster")
+        # An old enforcement point would open a connection that a policy, or shadow mode, had allowed as a tool call.
+        if request.tool == RESERVED_TOOL:
+            return Judgment.error(VerdictCode.INVALID_REQUEST, "the voters no longer decide on network connections")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
             proven_ms = min(now_ms - request.requested_ms, skew_ms)
@@ -224,7 +226,7 @@ class PermitEvaluator:
         is_reviewed = judgment.value is VerdictValue.REVIEW or (restricted and evaluation.answer is Answer.ALLOW)
         if is_reviewed and _hides_address(request):  # Whatever the policy, no approver could see where the call goes.
             return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS)
-        if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account) and request.tool != CONNECT:
+        if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account):
             self.denials.add(request, now_ms, judgment.reason[:MAX_REASON], 1000 * evaluation.deny_cache_seconds)
             self._on_denial(request, evaluation)
         # A confirmation answers all findings or none, so approvers see all of them if the call still needs a review.

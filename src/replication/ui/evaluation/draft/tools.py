@@ -17,7 +17,6 @@ from replication.policy.checks.origin.declarations import Parameter, resolve_ref
 from replication.policy.checks.origin.documents import parse_literal, parse_records
 from replication.policy.checks.origin.values import values_in
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
-from replication.protocol.schema.connections import CONNECT
 from replication.protocol.schema.secrets import mask_text
 from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, ArgumentRole
 from replication.ui.evaluation.traces import ReplayedCall
@@ -72,7 +71,7 @@ def recorded_tools(calls: Sequence[ReplayedCall]) -> dict[str, Tool]:
             arguments = list(_arguments_of(tool, lists_required))
             tool.arguments = [argument for argument in arguments if all(map(_is_key, argument.path))]
             tool.may_read = not any(argument.takes_host_or_code for argument in arguments)
-    return {name: tools[name] for name in sorted(tools) if can_be_named(name) and name != CONNECT}
+    return {name: tools[name] for name in sorted(tools) if can_be_named(name)}
 
 
 def constants_of(tools: Iterable[Tool], min_tools: int) -> dict[str, str | int]:

@@ -1,0 +1,31 @@
+"""Predicts which of the recorded calls a drafted file would stop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, cast
+
+from replication.policy.engine import ToolCallInput
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import LoadedFile, PolicySet
+from replication.policy.file.policy import FilePolicy
+from replication.ui.evaluation.replay import policy_input_of, rejection_of
+from replication.ui.evaluation.traces import ReplayedCall
+
+
+class Stop(NamedTuple):
+    """A call that the file does not allow."""
+
+    policy_input: ToolCallInput
+    evaluation: Evaluation
+
+
+def stopped_calls(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[Stop]:
+    """Yield the calls that a drafted file does not allow, apart from its limits."""
+    policy = FilePolicy(PolicySet([file]))
+    for call in calls:
+        if not rejection_of(call):
+            policy_input = policy_input_of(call, "voter").decode()
+            evaluation = cast("Evaluation", policy.evaluate(policy_input))  # A draft has no judge to wait for.
+            if evaluation.answer is not Answer.ALLOW:
+                yield Stop(policy_input, evaluation)

@@ -1,1 +1,0 @@
-"""A package, so that the shared lab ends after the last of these tests."""
