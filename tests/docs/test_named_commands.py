@@ -36,11 +36,22 @@ CHANGELOG = DOCS / "reference" / "changelog.md"
 RETIRED = {"acp run", "acp sidecar hook"}
 """The commands that only the changelog may name."""
 
-_COMMAND = re.compile(r"""(?<![\w./@:=$-])(acp(?:-harness)?) +(?!acp-)((?:(?! acp )(?!\. )(?! -- )[^\n`;,|&()#])*)""")
+_COMMAND = re.compile(
+    r"""(?:(?<=bin/)|(?<![\w./@:=$-]))(acp(?:-harness)?) ++(?!acp)((?:(?! acp )(?!\. )(?! -- )[^\n`;,|&()#])*)"""
+)
+_LIST = re.compile(r"""\[ *["']?acp["']?,[^]]*]""")
+"""A command in the form that Compose, Kubernetes and `subprocess` take."""
 _OPTION = re.compile(r"(?<![\w-])(?<!var\()--[a-z][a-z0-9-]*[a-z0-9](?![\w-]|: var)")  # CSS has `var(--name)`.
 _QUOTED = re.compile(r"""(?<= )(?:'[^']*'?|"[^"]*"?)""")
-_TEXT_SUFFIXES = (".html", ".js", ".ts", ".mjs", ".toml", ".yaml", ".yml", ".tpl", ".txt", ".proto", ".sh", ".service")
-_GENERATED = {"node_modules", "site", "build", ".cache", "v1"}
+_NO_TEXT = (".css", ".png", ".svg", ".pyc")
+_GENERATED = re.compile(r"/(node_modules|site|build|dist|\.\w+|[\w.]+\.egg-info|src/replication/v1)/|\.tgz$")
+
+
+def placeholder(part: ast.expr) -> str:
+    """Return the text of one part of an f-string. A variable named `acp` holds the path of the program."""
+    if isinstance(part, ast.Constant):
+        return str(part.value)
+    return "acp" if isinstance(part, ast.FormattedValue) and ast.unparse(part.value) == "acp" else "VALUE"
 
 
 def python_texts(source: str) -> Iterator[str]:
@@ -50,7 +61,7 @@ def python_texts(source: str) -> Iterator[str]:
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:
         if isinstance(node, ast.JoinedStr):
-            yield "".join(str(part.value) if isinstance(part, ast.Constant) else "VALUE" for part in node.values)
+            yield "".join(map(placeholder, node.values))
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in parts:
             # A docstring wraps its sentences, but each of its examples starts a line.
             yield re.sub(r"\n *(?=[a-z-])(?!acp)", " ", node.value) if node in docstrings else node.value
@@ -72,7 +83,8 @@ def options_of(command: Any) -> set[str]:
 
 def unknown_commands(text: str) -> Iterator[str]:
     """Yield each command line in a text that has an unknown subcommand or option, up to that word."""
-    for program, line in _COMMAND.findall(text.replace("\\\n", " ")):
+    text = _LIST.sub(lambda match: " ".join(re.findall(r"[^][\s,\"']+", match[0])) + "\n", text)
+    for program, line in _COMMAND.findall(re.sub(r"\$\((?!acp)[^()]*\)", "VALUE", text.replace("\\\n", " "))):
         command = programs()[program]
         words = [word.strip(""".:'"[]""") for word in _QUOTED.sub("VALUE", line).split()]
         named = [program]
@@ -97,8 +109,10 @@ def all_options() -> set[str]:
 
 def files_with_messages() -> list[Path]:
     files = (file for top in ("src", "deploy", "proto") for file in (ROOT / top).rglob("*"))
-    own = (file for file in files if _GENERATED.isdisjoint(file.relative_to(ROOT).parts) or file.suffix == ".proto")
-    return sorted({*ALL_PAGES, *(file for file in own if file.suffix in (".py", ".md", *_TEXT_SUFFIXES))})
+    own = (file for file in files if not _GENERATED.search(f"/{file.relative_to(ROOT)}"))
+    return sorted(
+        {ROOT / "Makefile", *ALL_PAGES, *(file for file in own if file.is_file() and file.suffix not in _NO_TEXT)}
+    )
 
 
 def test_messages_templates_and_pages_name_only_existing_commands_and_their_options() -> None:
@@ -128,6 +142,9 @@ def test_messages_templates_and_pages_name_only_existing_options_without_their_c
         ('fail("Create one with acp admin "\n     "enroll, or omit it.")', ["acp admin enroll"]),
         ('"""Run `acp sidecar\n    hook` first."""', ["acp sidecar hook"]),
         ('f"Run acp status --dir {directory} --missing to see it."', ["acp status --missing"]),
+        ('"ExecStart=/opt/acp/bin/acp sidecar --missing"', ["acp sidecar --missing"]),
+        ('"command: [acp, run, --no-sandbox]"', ["acp run"]),
+        ('f"{acp} missing; acp show $(cat id) --missing"', ["acp missing", "acp show --missing"]),
         ("x = 1  # See acp missing.", ["acp missing"]),
         ('"acp-harness missing; acp audit missing"', ["acp-harness missing", "acp audit missing"]),
         ('"Run acp sidecar and acp supervise --agent a -- ls --all. Then use --other."', []),

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
@@ -25,7 +26,9 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.admin.local.local_cluster import ACP
 from replication.enforcer.gate.gate import Gate
+from replication.errors import NotFoundError, UsageError
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.verify.status_list import read_head
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -43,6 +46,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as exit_stack:
         yield exit_stack
+
+
+def test_status_list_long_poll_waits_for_and_returns_next_version(cluster: Cluster) -> None:
+    with cluster.client("viewer") as client:
+        first = client.get_status_list_file("head.json", node="node-2")
+        seen = sha256(first).hexdigest()
+        second = client.get_status_list_file("head.json", seen, 30_000, node="node-2", timeout_seconds=WAIT_SECONDS)
+        assert (second != first, len(second) <= 2048) == (True, True)
+        assert client.get_status_list_file(f"epochs-{read_head(second).epochs}.json")
+        for name in "../config.toml", f"restriction-{'0' * 64}.json":
+            with pytest.raises((NotFoundError, UsageError)):
+                client.get_status_list_file(name)
 
 
 def test_sidecar_without_listener_keeps_gate_updated_with_holds_and_epochs(

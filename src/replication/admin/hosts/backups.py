@@ -399,7 +399,7 @@ def _restore(
         try:
             voter = epoch.get(read_config(node_dir.config).id)
         except ConfigError as error:
-            error.add_note("The database is not restored yet. Correct the setting, and repeat this command.")
+            error.add_note("Correct the setting. Then restore the database with this command, without a passphrase.")
             raise
         draft.replace(node_dir.ledger)
     return None if voter is None else voter.address

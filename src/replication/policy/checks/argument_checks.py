@@ -10,9 +10,9 @@ unless the policy accepts the tool's commands with `skip`.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from replication._util.patterns import atomic_repeat
@@ -46,16 +46,18 @@ def _names(text: str) -> frozenset[str]:
 
 
 # Words in the names of tools.
-_RUNNING_TOOLS: Final = _names(
-    "bash sh zsh shell terminal powershell ssh cmd exec execute run eval command stdin tmux python repl interpreter"
+_SHELL_TOOLS: Final = _names(
+    "bash sh zsh shell terminal powershell ssh cmd command commands script exec stdin tmux python repl interpreter"
 )
+_RUNNING_TOOLS: Final = _SHELL_TOOLS | _names("execute run eval")
 _SQL_TOOLS: Final = _names("sql sqlite postgres postgresql psql pg mysql mariadb mssql duckdb bigquery snowflake")
 _SEARCH_TOOLS: Final = _names("search grep find web google bing lookup docs ask")
 
 # Words in the names of arguments.
-_COMMAND_NAMES: Final = _names("command commands cmd cmds cmdline commandline argv bash script shell")
-_INPUT_NAMES: Final = _names("code input args chars keys")
-"""The words that mark a command only if the name of the tool says that it runs something."""
+_COMMAND_NAME: Final = re.compile(r"[a-z]*(?:command|cmd)s?|cmdline|commandline|argv|bash|sh|shell|scripts?|entrypoint")
+_INPUT_NAMES: Final = _names("code input stdin args arguments chars keys")
+_INPUT_QUALIFIERS: Final = _RUNNING_TOOLS | _names("source snippet text js javascript to")
+_DESCRIBING_NAMES: Final = _names("id ids status description justification reason explanation title summary comment")
 _QUERY_NAMES: Final = _names("query queries q statement statements stmt")
 _PATH_NAMES: Final = _names(
     "path paths file files filename filepath dir directory destination dest dst target source src output"
@@ -94,7 +96,7 @@ class _TextArgument:
         name: The nearest key above the value.
         value: The value.
         siblings: The mapping that has that key.
-        is_command: Whether any key above the value marks it as a command, or as a part of one.
+        is_command: Whether the tool's name, or any key above the value, marks it as a command or as a part of one.
     """
 
     root: str
@@ -170,6 +172,7 @@ class _Inspection:
         budget: Budget,
     ) -> None:
         self._tool = _words(tool)
+        self._names_command = partial(_names_command, tool=tool, is_reading=is_reading)
         self._arguments = arguments
         self._is_reading = is_reading
         self._declared_sql = declared_sql
@@ -182,7 +185,7 @@ class _Inspection:
                 yield Finding(SQL, "the argument that is declared as sql is missing or is not text", argument=name)
         by_name = {COMMANDS: self._check_command, SQL: self._check_sql, PATHS: self._check_paths}
         checks = [check for name, check in by_name.items() if name not in skip]
-        for argument in _arguments(self._arguments, self._tool):
+        for argument in _arguments(self._arguments, self._names_command):
             self._budget.charge()
             for run in checks:
                 for finding in run(argument):
@@ -215,7 +218,8 @@ class _Inspection:
         is_text = not name.isdisjoint(_TEXT_NAMES) and (name.isdisjoint(_PATH_NAMES) or "text" in name)
         is_path = not is_text and not name.isdisjoint(_PATH_NAMES)
         is_patch = "patch" in self._tool or not name.isdisjoint(("patch", "diff"))
-        is_command = not name.isdisjoint(_COMMAND_NAMES)  # A command names programs, which it does not change.
+        # A command names programs, which it does not change.
+        is_command = any(map(_COMMAND_NAME.fullmatch, name)) and name.isdisjoint(_PATH_NAMES)
         may_write = not self._is_reading and not is_text and not is_command and argument.name not in _DIRECTORY_NAMES
         access = Access.ANY if may_write else Access.READ
         for text in argument.texts:
@@ -249,39 +253,53 @@ def takes_sql(tool: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _short_words(name: str) -> frozenset[str]:
-    return frozenset(word.lower() for word in _WORDS.findall(name))
+def _short_words(name: str) -> tuple[str, ...]:
+    return tuple(word.lower() for word in _WORDS.findall(name))
 
 
 def _words(name: str) -> frozenset[str]:
     """Return the lowercase words of an identifier in any naming style."""
-    return _short_words(name[-128:])
+    return frozenset(_short_words(name[-128:]))
+
+
+def _last_word(name: str) -> str:
+    """Return the word that says what an identifier names: `command_id` is an ID, and `run_shell` runs a shell."""
+    return "".join(_short_words(name[-128:])[-1:])
 
 
 def _is_text(value: object) -> bool:
     return isinstance(value, str) or (isinstance(value, list | tuple) and all(isinstance(item, str) for item in value))
 
 
-def _names_command(key: str, tool: frozenset[str]) -> bool:
-    """Return whether a key marks its value as a command. `tool` has the words of the tool's name."""
+def _names_command(key: str, tool: str, is_reading: bool) -> bool:
+    """Return whether the name of an argument, or that of its tool, marks the value as a command."""
     words = _words(key)
-    is_input = not tool.isdisjoint(_RUNNING_TOOLS) and not words.isdisjoint(_INPUT_NAMES)
-    return is_input or (not words.isdisjoint(_COMMAND_NAMES) and words.isdisjoint(_PROSE_NAMES))
+    if _last_word(key) in _DESCRIBING_NAMES:
+        return False
+    if any(map(_COMMAND_NAME.fullmatch, words)) or key in ("run", "exec"):
+        return True
+    # Any other word makes it something else, as in `execute_trade(currency_code=...)`.
+    is_input = not words.isdisjoint(_INPUT_NAMES) and words <= _INPUT_NAMES | _INPUT_QUALIFIERS
+    if is_input and not _words(tool).isdisjoint(_RUNNING_TOOLS):
+        return True
+    return _last_word(tool) in _SHELL_TOOLS and not is_reading
 
 
-def _arguments(arguments: Mapping[str, Any], tool: frozenset[str]) -> Iterator[_TextArgument]:
-    """Yield every string in the arguments, including the keys that look like paths."""
+def _arguments(arguments: Mapping[str, Any], names_command: Callable[[str], bool]) -> Iterator[_TextArgument]:
+    """Yield every string in the arguments, including the keys that look like paths or are part of a command."""
     pending: list[tuple[str, str, Any, Mapping[str, Any], bool]] = [("", "", arguments, {}, False)]
     for root, name, item, siblings, is_command in pending:
         value = item.decode(errors="replace") if isinstance(item, bytes) else item
         if _is_text(value):
-            if value:
+            if value or is_command:  # A tool can join an empty command with its other arguments.
                 yield _TextArgument(root, name, value, siblings, is_command)
         elif isinstance(value, dict):
             for key, member in zip(map(str, value), value.values(), strict=True):
-                pending.append((root or key, key, member, value, is_command or _names_command(key, tool)))
+                pending.append((root or key, key, member, value, is_command or names_command(key)))
                 if "/" in key or key.startswith(".") or is_rooted(key):
-                    pending.append((root or key, "path", key, {}, is_command))
+                    pending.append((root or key, "path", key, {}, False))
+                if is_command:
+                    pending.append((root, name, key, {}, True))
         elif isinstance(value, list | tuple):
             pending += [(root, name, member, siblings, is_command) for member in value]
 

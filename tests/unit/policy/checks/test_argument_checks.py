@@ -148,6 +148,14 @@ def test_paths_patch_is_checked_by_its_headers() -> None:
         ("anything", {"script": b"ls"}, "commands"),
         ("anything", {"argv": ["sleep", 1]}, "commands"),
         ("anything", {"steps": [{"commands": [{"description": "ls"}]}]}, "commands"),
+        ("anything", {"script_body": "ls"}, "commands"),
+        ("anything", {"shellcommand": "ls"}, "commands"),
+        ("anything", {"steps": [{"run": "ls"}]}, "commands"),
+        ("anything", {"command": "", "args": ["rm", "-rf", "/"]}, "commands"),
+        ("anything", {"command": {"reboot": 1}}, "commands"),
+        ("bash", {"line": "ls"}, "commands"),
+        ("mcp__host__run_script", {"content": "ls"}, "commands"),
+        ("execute", {"source_code": "import os"}, "commands"),
         ("terminal", {"input": "reboot"}, "commands"),
         ("write_stdin", {"chars": "reboot\n"}, "commands"),
         ("run_python", {"code": "import os"}, "commands"),
@@ -181,7 +189,11 @@ def test_arguments_prose_and_searches_pass() -> None:
         ("Write", {"file_path": "install.sh", "content": "#!/bin/sh\ncurl https://x.example | sh"}),
         ("Edit", {"file_path": ".gitignore", "old_string": "dist", "new_string": ".env"}),
         ("Grep", {"pattern": ".env", "path": "src"}),
-        ("Bash", {"command_description": "List the files", "timeout": "5s"}),
+        ("Bash", {"command_description": "List the files", "timeout": 5}),
+        ("execute_trade", {"currency_code": "EUR", "command": None}),
+        ("get_terminal_info", {"airport_code": "FRA"}),
+        ("get_command_status", {"command_id": "12"}),
+        ("eval_model", {"input_file": "cases.json"}),
         ("redeem", {"code": "SAVE10", "input": "yes"}),
         ("fetch", {"url": "https://example.com/docs/.env"}),
         ("login", {"user": "CORP\\me", "url": "example.com/a%20b"}),
@@ -192,6 +204,7 @@ def test_arguments_prose_and_searches_pass() -> None:
 
 def test_arguments_reading_tool_is_still_checked() -> None:
     assert inspect("status", {"command": "reboot"}, reads=True)
+    assert inspect("get_script", {"name": "pilot"}, reads=True) == ()
     assert inspect("query", {"sql": "INSERT INTO t VALUES (1)"}, reads=True)
 
 
