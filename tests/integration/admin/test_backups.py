@@ -13,7 +13,7 @@ import pytest
 
 from replication._util import files as private_files
 from replication._util.codec import encode
-from replication._util.errors import ConfigError, KeyFileError
+from replication._util.errors import KeyFileError
 from replication._util.files import seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.errors import BackupError
@@ -89,7 +89,7 @@ def test_restore_recreates_a_lost_node_directory(setup: BackupSetup, tmp_path: P
 
 
 @pytest.mark.parametrize("file", ["config.toml", "restored-settings/settings.toml"])
-def test_restore_with_a_retired_setting_continues_once_the_setting_is_removed(
+def test_restore_with_a_retired_setting_succeeds_and_names_the_setting(
     setup: BackupSetup, tmp_path: Path, file: str
 ) -> None:
     """The setting is in the encrypted part of an older release's backup, where the operator cannot edit it."""
@@ -100,10 +100,10 @@ def test_restore_with_a_retired_setting_continues_once_the_setting_is_removed(
     original = texts[file]
     texts[file] += '[status_list]\nlisten = "127.0.0.1:2"\n'
     old = setup.edited(sealed=base64.b64encode(private_files.seal(json.dumps(texts).encode(), PASSPHRASE, head)))
-    with pytest.raises(ConfigError):
-        restore(old, tmp_path / "new", lambda: PASSPHRASE)
+    restored = restore(old, tmp_path / "new", lambda: PASSPHRASE)
+    assert (restored.includes_keys, ["[status_list]" in problem for problem in restored.problems]) == (True, [True])
     (tmp_path / "new" / file).write_text(original)
-    assert restore(old, tmp_path / "new", no_passphrase).problems == ()
+    assert check_node_dir(tmp_path / "new").node_dir.ledger.exists()
 
 
 def test_backup_contains_no_plaintext_keys_or_policy(setup: BackupSetup) -> None:

@@ -62,6 +62,7 @@ from replication.node.setup.config import (
     input_files,
     parse_config,
     read_config,
+    read_identity,
 )
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, check_node_dir, open_node_dir
 from replication.node.storage.archive_directory import read_contents
@@ -231,7 +232,10 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
         files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
         pins = json.loads(files.pop(_PINS, "{}"))
         address = _restore(file, stream, genesis, header, node_dir, files)
-    config = read_config(node_dir.config)
+    # A setting that this release has retired is one more problem to report, beside the pins and the other warnings.
+    config = read_identity(node_dir.config)
+    with contextlib.suppress(ConfigError):
+        config = read_config(node_dir.config)
     created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
     problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
     unpinned = {name: digest for name, digest in pins.items() if digest not in config.pinned_keys.values()}
@@ -396,11 +400,7 @@ def _restore(
             if not path.exists():  # Existing files may be newer than the backup.
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_private(path, text.encode("utf-8"))
-        try:
-            voter = epoch.get(read_config(node_dir.config).id)
-        except ConfigError as error:
-            error.add_note("Correct the setting. Then restore the database with this command, without a passphrase.")
-            raise
+        voter = epoch.get(read_identity(node_dir.config).id)
         draft.replace(node_dir.ledger)
     return None if voter is None else voter.address
 

@@ -306,6 +306,15 @@ def read_config(path: str | os.PathLike[str]) -> NodeConfig:
         raise ConfigError(f"{settings_file}: {error}") from error
 
 
+def read_identity(path: Path) -> NodeConfig:
+    """Return the `id` and the `listen` address in a config.toml, with defaults for all other keys.
+
+    Raises:
+        ConfigError: The file cannot be read, or one of the two keys is invalid.
+    """
+    return _convert({key: value for key, value in _read_document(path).items() if key in ("id", "listen")}, str(path))
+
+
 def read_settings(file: Path) -> dict[str, Any]:
     """Read and validate a settings file. Return its tables as fields of `NodeConfig`, with absolute paths.
 

@@ -46,18 +46,20 @@ def _names(text: str) -> frozenset[str]:
 
 
 # Words in the names of tools.
-_SHELL_TOOLS: Final = _names(
-    "bash sh zsh shell terminal powershell ssh cmd command commands script exec stdin tmux python repl interpreter"
-)
-_RUNNING_TOOLS: Final = _SHELL_TOOLS | _names("execute run eval")
+_INTERPRETERS: Final = _names("bash sh zsh shell powershell ssh cmd script stdin tmux python repl interpreter")
+_SHELL_TOOLS: Final = _INTERPRETERS | _names("terminal command commands")
+_RUNNING_TOOLS: Final = _SHELL_TOOLS | _names("exec execute run eval")
 _SQL_TOOLS: Final = _names("sql sqlite postgres postgresql psql pg mysql mariadb mssql duckdb bigquery snowflake")
 _SEARCH_TOOLS: Final = _names("search grep find web google bing lookup docs ask")
 
 # Words in the names of arguments.
-_COMMAND_NAME: Final = re.compile(r"[a-z]*(?:command|cmd)s?|cmdline|commandline|argv|bash|sh|shell|scripts?|entrypoint")
+_COMMAND_NAMES: Final = _names("command commands cmd cmds cmdline commandline argv bash script shell")
+_WHOLE_COMMAND_NAME: Final = re.compile(r"[a-z]*(?:command|cmd)|run|exec|sh|scripts|entrypoint")
 _INPUT_NAMES: Final = _names("code input stdin args arguments chars keys")
-_INPUT_QUALIFIERS: Final = _RUNNING_TOOLS | _names("source snippet text js javascript to")
-_DESCRIBING_NAMES: Final = _names("id ids status description justification reason explanation title summary comment")
+_INPUT_QUALIFIERS: Final = _RUNNING_TOOLS | _names("source snippet text string data js javascript to")
+_DESCRIBING_NAMES: Final = _names(
+    "id ids key status description justification reason explanation title summary comment"
+)
 _QUERY_NAMES: Final = _names("query queries q statement statements stmt")
 _PATH_NAMES: Final = _names(
     "path paths file files filename filepath dir directory destination dest dst target source src output"
@@ -202,7 +204,7 @@ class _Inspection:
         is_query = not name.isdisjoint(_QUERY_NAMES)
         is_sql_tool = not self._tool.isdisjoint(_SQL_TOOLS)
         is_search = not self._tool.isdisjoint(_SEARCH_TOOLS)
-        is_named = argument.name in self._declared_sql or argument.name.lower().endswith("sql")
+        is_named = argument.name in self._declared_sql or argument.name[-128:].lower().endswith("sql")
         is_named = is_named or (is_query and ("sql" in name or (is_sql_tool and not is_search)))
         if not is_named and not is_query and not name.isdisjoint(_TEXT_NAMES) and not is_sql_tool:
             return
@@ -219,7 +221,7 @@ class _Inspection:
         is_path = not is_text and not name.isdisjoint(_PATH_NAMES)
         is_patch = "patch" in self._tool or not name.isdisjoint(("patch", "diff"))
         # A command names programs, which it does not change.
-        is_command = any(map(_COMMAND_NAME.fullmatch, name)) and name.isdisjoint(_PATH_NAMES)
+        is_command = argument.is_command and not name.isdisjoint(_COMMAND_NAMES)
         may_write = not self._is_reading and not is_text and not is_command and argument.name not in _DIRECTORY_NAMES
         access = Access.ANY if may_write else Access.READ
         for text in argument.texts:
@@ -236,7 +238,7 @@ class _Inspection:
                 yield from self._check_path(text, access, argument)
                 # An argument such as `source` can be code, and one such as `user` can be `DOMAIN\name`.
                 is_likely = is_shaped and not is_command and (is_path or is_rooted(text) or has_parent_step(text))
-                is_certain = argument.name.lower().endswith(_PATH_ENDINGS)
+                is_certain = argument.name[-128:].lower().endswith(_PATH_ENDINGS)
                 if (is_likely or is_certain) and (finding := ambiguity(text)):
                     yield finding
             elif not has_space and (is_rooted(text) or ("pattern" in name and "grep" not in self._tool)):
@@ -276,30 +278,33 @@ def _names_command(key: str, tool: str, is_reading: bool) -> bool:
     words = _words(key)
     if _last_word(key) in _DESCRIBING_NAMES:
         return False
-    if any(map(_COMMAND_NAME.fullmatch, words)) or key in ("run", "exec"):
+    if not words.isdisjoint(_COMMAND_NAMES) or _WHOLE_COMMAND_NAME.fullmatch(key[-128:].lower()):
         return True
-    # Any other word makes it something else, as in `execute_trade(currency_code=...)`.
-    is_input = not words.isdisjoint(_INPUT_NAMES) and words <= _INPUT_NAMES | _INPUT_QUALIFIERS
-    if is_input and not _words(tool).isdisjoint(_RUNNING_TOOLS):
+    tool_words = _words(tool)
+    is_input = not words.isdisjoint(_INPUT_NAMES) and not tool_words.isdisjoint(_RUNNING_TOOLS)
+    # A verb alone says little: `execute_trade(currency_code=...)` runs no code.
+    runs_code = "code" in tool_words or not tool_words.isdisjoint(_INTERPRETERS)
+    if is_input and (runs_code or words <= _INPUT_NAMES | _INPUT_QUALIFIERS):
         return True
     return _last_word(tool) in _SHELL_TOOLS and not is_reading
 
 
 def _arguments(arguments: Mapping[str, Any], names_command: Callable[[str], bool]) -> Iterator[_TextArgument]:
-    """Yield every string in the arguments, including the keys that look like paths or are part of a command."""
+    """Yield every string in the arguments, including the keys that look like paths."""
     pending: list[tuple[str, str, Any, Mapping[str, Any], bool]] = [("", "", arguments, {}, False)]
     for root, name, item, siblings, is_command in pending:
         value = item.decode(errors="replace") if isinstance(item, bytes) else item
+        if is_command and isinstance(value, str | list | tuple | dict):
+            # A command needs no text of its own, because a tool can join it with its other arguments.
+            yield _TextArgument(root, "", "", {}, is_command)
         if _is_text(value):
-            if value or is_command:  # A tool can join an empty command with its other arguments.
+            if value:
                 yield _TextArgument(root, name, value, siblings, is_command)
         elif isinstance(value, dict):
             for key, member in zip(map(str, value), value.values(), strict=True):
                 pending.append((root or key, key, member, value, is_command or names_command(key)))
                 if "/" in key or key.startswith(".") or is_rooted(key):
-                    pending.append((root or key, "path", key, {}, False))
-                if is_command:
-                    pending.append((root, name, key, {}, True))
+                    pending.append((root or key, "path", key, {}, is_command))
         elif isinstance(value, list | tuple):
             pending += [(root, name, member, siblings, is_command) for member in value]
 

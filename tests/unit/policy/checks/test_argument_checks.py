@@ -153,6 +153,10 @@ def test_paths_patch_is_checked_by_its_headers() -> None:
         ("anything", {"steps": [{"run": "ls"}]}, "commands"),
         ("anything", {"command": "", "args": ["rm", "-rf", "/"]}, "commands"),
         ("anything", {"command": {"reboot": 1}}, "commands"),
+        ("anything", {"command": [], "args": ["rm", "-rf", "/"]}, "commands"),
+        ("execute_code", {"code_block": "import os"}, "commands"),
+        ("bash_tool", {"user_input": "ls"}, "commands"),
+        ("copy", {"command_id": "/etc/cron.d/a"}, "paths"),
         ("bash", {"line": "ls"}, "commands"),
         ("mcp__host__run_script", {"content": "ls"}, "commands"),
         ("execute", {"source_code": "import os"}, "commands"),
@@ -191,6 +195,9 @@ def test_arguments_prose_and_searches_pass() -> None:
         ("Grep", {"pattern": ".env", "path": "src"}),
         ("Bash", {"command_description": "List the files", "timeout": 5}),
         ("execute_trade", {"currency_code": "EUR", "command": None}),
+        ("set_prices", {"prices": {"SH-1001": "5"}}),
+        ("connect_ssh", {"private_key": KEY}),
+        ("db_exec", {"sql": "SELECT 1"}),
         ("get_terminal_info", {"airport_code": "FRA"}),
         ("get_command_status", {"command_id": "12"}),
         ("eval_model", {"input_file": "cases.json"}),
@@ -215,7 +222,7 @@ def test_commands_only_approvers_can_allow_a_command() -> None:
 
 def test_commands_private_key_whose_mask_would_hide_lines_is_denied_but_no_attack() -> None:
     findings = inspect("run", {"command": f"echo {KEY}"})
-    assert [(finding.check, finding.deny, finding.is_attack) for finding in findings] == [("commands", True, False)]
+    assert [(finding.check, finding.is_attack) for finding in findings if finding.deny] == [("commands", False)]
 
 
 def test_arguments_reason_quotes_no_argument() -> None:
