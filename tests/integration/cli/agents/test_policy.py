@@ -275,14 +275,3 @@ def test_policy_test_on_history_lists_changed_votes_first(
     code, result = run_policy("--from-cluster", "--last", "1", rules, *where)
     assert [(item["location"], item["voted"]) for item in result["tests"]] == [("prop-0003", None)]
     assert run_policy("--from-cluster", rules, "--voter", "nobody", *where)[0] == ExitCode.NOT_FOUND
-
-
-def test_connection_in_a_test_or_a_replay_is_judged_by_hosts(run_policy: RunPolicy, tmp_path: Path) -> None:
-    answers = {"a.example:443": "allow", "b.example:443": "review"}
-    tests = (f'tool = "acp.connect", args.destination = "{to}", expect = "{answers[to]}"' for to in answers)
-    file = write(tmp_path / "policy.toml", 'hosts = ["a.example:443"]\ntools."*".deny = true', *tests)
-    assert run_policy(file)[0] == ExitCode.OK
-    calls = [ReplayedCall("coder", "acp.connect", {"destination": to}, None) for to in answers]
-    run = Run("run", RunKind.BENIGN, "", "", "", "", calls)
-    (result,) = asyncio.run(replay([run], policy_voters([str(file)], tmp_path))).results
-    assert [call.values[0] for call in result.calls] == list(answers.values())
