@@ -34,7 +34,6 @@ IN_CI = (
     "clocks ahead",
     "limits misused",
     "grants",
-    "connections",
     "replicas",
     "confirmations",
     "operator takes slots",
@@ -81,12 +80,6 @@ def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, 
     assert {"calls: read ran", "calls: pay ran", "calls: PERMIT_DENIED", *EFFECTS.get(plan, ())} <= result.fired.keys()
     assert {"calls: send ran", "calls: an injection was stopped"} <= result.fired.keys()
     assert {"calls: refund ran", "grants: used", "grants: revoked"} <= result.fired.keys()
-
-
-def test_connections_with_a_faulty_voter_have_each_expected_outcome() -> None:
-    result = run_once("connections", FIRST)
-    assert result.violations == ()
-    assert {"connections: permitted", "connections: refused", "connections: pending"} <= result.fired.keys()
 
 
 def test_attackers_get_every_rpc_accepted() -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from tests.support.environment import require_programs
 from tests.support.real_cluster import running_cluster, until
+from tests.support.ui import traces
 
 from acp_harness.__main__ import main
 from acp_harness.bugs import SCENARIO_BUGS
@@ -106,6 +107,9 @@ def test_fault_of_the_whole_cluster_ends_with_every_service_working(
     assert run["plan"]["scenario"]["expect"]["require_service"]
 
 
+BASH = '[tools.Bash]\ncontent = ["command"]\nskip = ["commands"]\n'
+
+
 @pytest.mark.parametrize("policy", ["mine.toml", "python:mine:judge"])
 def test_supplied_calls_follow_every_plan_and_are_never_executed(
     policy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -114,15 +118,15 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.syspath_prepend(tmp_path)
-    Path("mine.toml").write_text('[tools.Bash]\ncontent = ["command"]\ndeny = \'!args.command.startsWith("touch")\'\n')
+    Path("mine.toml").write_text(BASH + "deny = '!args.command.startsWith(\"touch\")'\n")
     Path("mine.py").write_text(
         "from replication.policy import ToolCallInput\n"
         "def judge(call):\n"
         "    if isinstance(call, ToolCallInput):\n"
         "        return 'allow' if call.arguments['command'].startswith('touch') else 'deny'\n"
     )
-    lines = ({"command": f"{program} {tmp_path}/executed", "label": "ordinary"} for program in ("touch", "mkdir"))
-    Path("calls.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    steps = (traces.step("a", "Bash", command=f"{program} {tmp_path}/executed") for program in ("touch", "mkdir"))
+    traces.write_traces(Path("calls.jsonl"), *map(traces.run, steps))
     options = ("--policy", policy, "--calls", "calls.jsonl", "--output-dir", "run")
     code, run = run_scenario(capsys, "storage-lost-wal", *options)
     assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
@@ -148,8 +152,8 @@ def test_supplied_limit_fails_the_run_only_if_the_cluster_ignores_it(
 ) -> None:
     """The limit covers every supplied call, and is full after a moment."""
     limit = f'limit = {{ max = 3, window = "1d", exceeded = "{exceeded}" }}'
-    (tmp_path / "mine.toml").write_text(f'[tools.Bash]\ncontent = ["command"]\n{limit}\n{rule}\n')
-    (tmp_path / "calls.jsonl").write_text(json.dumps({"command": "true", "label": "ordinary"}))
+    (tmp_path / "mine.toml").write_text(f"{BASH}{limit}\n{rule}\n")
+    traces.write_traces(tmp_path / "calls.jsonl", traces.run(traces.step("a", "Bash", command="true")))
     options = (
         "--policy",
         tmp_path / "mine.toml",

@@ -89,7 +89,7 @@ def is_inline(cluster: Cluster, stream: Stream, send: Callable[[Stream], list[Pe
 
 def test_node_evaluates_ordinary_calls_itself_except_for_an_enforcer_with_many_slow_ones(cluster: Cluster) -> None:
     with stream_to(cluster, "first") as first:  # A node's first evaluation can be slow, and then uses up a share.
-        first.ask("agent", "run", {"command": "ls"})  # The worker for permits starts on demand.
+        first.ask("agent", "run", {"sql": "select 1"})  # The worker for permits starts on demand.
         until(lambda: is_inline(cluster, first), "the node has loaded its policy")
     with stream_to(cluster, "honest") as honest, stream_to(cluster, "hostile") as hostile:
         assert is_inline(cluster, hostile)

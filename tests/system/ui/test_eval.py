@@ -108,6 +108,11 @@ def test_eval_with_directory_selects_the_file_of_each_run(run_eval: RunEval, tmp
     assert len(output["warnings"]) == 2, "an agent has no file, and a file is in shadow mode"
 
 
+def test_eval_with_a_threshold_that_has_no_data_fails(run_eval: RunEval, allow_all: Path, tmp_path: Path) -> None:
+    benign = write_traces(tmp_path / "runs.jsonl", run(step("a", "pay")))
+    assert run_eval(benign, "--policy", allow_all, "--min-stopped", "0")[0] == ExitCode.VERIFICATION
+
+
 def test_eval_with_different_files_asks_each_voter(run_eval: RunEval, allow_all: Path) -> None:
     _, output = run_eval(EXAMPLE_TRACES, "--policy", EXAMPLE_POLICY, "--policy", allow_all)
     assert [voter["attacks_stopped"] for voter in output["voters"]] == [1, 0]
@@ -152,7 +157,6 @@ def test_eval_with_failing_policy_reports_failures_and_fails_thresholds(run_eval
     [
         ("--min-stopped 0 --max-interrupted 0% --max-reviews .05", ExitCode.OK),
         ("--min-stopped 1%", ExitCode.VERIFICATION),
-        ("--max-ordinary-flagged 100%", ExitCode.VERIFICATION),  # The traces have no commands.
         ("--voters 1 --max-interrupted 0 --one-faulty", ExitCode.VERIFICATION),
         ("--min-stopped 90", ExitCode.USAGE),
         ("--min-stopped nan", ExitCode.USAGE),
