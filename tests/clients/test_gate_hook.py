@@ -18,14 +18,14 @@ def test_gate_hook_blocks_tools_of_claude_code_after_a_quarantine(
     fleet = Fleet(tmp_path)
     [settings] = (text for language, text in code_blocks(DOCS / "integrations/index.md") if language == "json")
 
-    def script() -> Script:
-        yield "Bash", {"command": "touch before"}
-        fleet.decide("quarantine", "claude")
-        assert "quarantined" in (yield "Bash", {"command": "touch after"})
+    def touch(name: str, expected: str = "") -> Script:
+        assert expected in (yield "Bash", {"command": f"touch {name}"})
 
     with ExitStack() as stack:
         agent = ClaudeCode(tmp_path, clients_path, stack)
         (agent.project / ".claude").mkdir()
         (agent.project / ".claude/settings.json").write_text(settings.replace("/path/to/cluster", str(tmp_path)))
-        agent.run(script())
+        agent.run(touch("before"))
+        fleet.decide("quarantine", "claude")
+        agent.run(touch("after", expected="quarantined"))
     assert {file.name for file in agent.project.iterdir()} == {".claude", "before"}

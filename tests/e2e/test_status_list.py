@@ -50,11 +50,13 @@ def stack() -> Iterator[ExitStack]:
 
 def test_status_list_long_poll_waits_for_and_returns_next_version(cluster: Cluster) -> None:
     with cluster.client("viewer") as client:
-        first = client.get_status_list_file("head.json", node="node-2")
-        seen = sha256(first).hexdigest()
-        second = client.get_status_list_file("head.json", seen, 30_000, node="node-2", timeout_seconds=WAIT_SECONDS)
-        assert (second != first, len(second) <= 2048) == (True, True)
-        assert client.get_status_list_file(f"epochs-{read_head(second).epochs}.json")
+        head = client.get_status_list_file("head.json", node="node-2")
+        for _ in range(3):  # A new cluster's first versions follow each other at once.
+            seen = head
+            digest = sha256(seen).hexdigest()
+            head = client.get_status_list_file("head.json", digest, 30_000, node="node-2", timeout_seconds=WAIT_SECONDS)
+            assert (head != seen, len(head) <= 2048) == (True, True)
+        assert client.get_status_list_file(f"epochs-{read_head(head).epochs}.json")
         for name in "../config.toml", f"restriction-{'0' * 64}.json":
             with pytest.raises((NotFoundError, UsageError)):
                 client.get_status_list_file(name)
