@@ -37,7 +37,7 @@ RETIRED = {"acp run", "acp sidecar hook"}
 """The commands that only the changelog may name."""
 
 _COMMAND = re.compile(
-    r"""(?:(?<=bin/)|(?<![\w./@:=$-]))(acp(?:-harness)?) ++(?!acp)((?:(?! acp )(?!\. )(?! -- )[^\n`;,|&()#])*)"""
+    r"""(?:(?<=bin/)|(?<![\w./@:=$-]))(acp(?:-harness)?) +(?! |acp)((?:(?! acp )(?!\. )(?! -- )[^\n`;,|&()#])*)"""
 )
 _LIST = re.compile(r"""\[ *["']?acp["']?,[^]]*]""")
 """A command in the form that Compose, Kubernetes and `subprocess` take."""
