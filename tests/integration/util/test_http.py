@@ -58,7 +58,7 @@ def tls_server(tmp_path: Path) -> Iterator[ServedHttp]:
         (tmp_path / name).write_bytes(content)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
-    with ServedHttp(lambda listener: serve_http(application, listener, tls=tls)) as served:
+    with ServedHttp(lambda listener: serve_http(application, listener, tls=tls, connections=MAX_CONNECTIONS)) as served:
         yield served
 
 
