@@ -91,9 +91,9 @@ def test_shadow_verdict_on_exhausted_queue_quota_still_applies_holds(evaluator: 
 
 
 def test_shadow_mode_does_not_apply_to_invalid_or_unauthorized_requests(evaluator: PermitEvaluator) -> None:
-    requests = call(cluster="cd" * 32), call(requested_ms=0), call(agent="other")
+    requests = call(cluster="cd" * 32), call(requested_ms=0), call(agent="other"), call(tool="acp.connect")
     judgments = [evaluator.precheck(request, ["agent-7"], NOW, 5000) for request in requests]
-    assert [judgment and is_due_to_policy(judgment) for judgment in judgments] == [False] * 3
+    assert [judgment and is_due_to_policy(judgment) for judgment in judgments] == [False] * 4
     assert not is_due_to_policy(Judgment(DENY, "queue_quota: a reason that resembles an error"))
 
 
