@@ -1,5 +1,6 @@
 """Run the README's two commands as a new user would, under the conditions in which machines commonly differ.
 
+With the name of another suite as its argument, the program runs that suite in place of the two commands.
 The commands run in a copy of this directory, without root, on the system's Python, and with only the README's
 prerequisites on `PATH`. Under root, the program creates a user with a private group, and deletes that user afterwards.
 It uses only the standard library, because it runs before anything is installed.
@@ -27,8 +28,8 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 SYSTEM_PATH: Final = "/usr/bin:/bin"
 
-INDEX_SETTINGS: Final = re.compile(r"PIP_\w+|SSL_CERT_\w+|\w+_CA_BUNDLE|\w+_PROXY", re.IGNORECASE)
-"""The variables with which this machine reaches its package index."""
+INHERITED: Final = re.compile(r"CI|PYTEST_FLAGS|PIP_\w+|SSL_CERT_\w+|\w+_CA_BUNDLE|\w+_PROXY", re.IGNORECASE)
+"""The variables that configure pytest, and those with which this machine reaches its package index."""
 
 CLEAN_RESULT: Final = re.compile(r"^=+ \d+ passed(, \d+ deselected)? in .* =+$", re.M)
 """The last line of a test run without a failure, a warning or a NOT RUN."""
@@ -40,7 +41,7 @@ class User:
     def __init__(self, scratch: Path, account: pwd.struct_passwd) -> None:
         self.project = scratch / "My Projects" / "Übung"
         self._switch: dict[str, Any] = {}
-        self._variables = {name: value for name, value in os.environ.items() if INDEX_SETTINGS.fullmatch(name)} | {
+        self._variables = {name: value for name, value in os.environ.items() if INHERITED.fullmatch(name)} | {
             "HOME": str(scratch / "home"),
             "LANG": "C",
             "PATH": str(scratch / "bin"),
@@ -83,11 +84,21 @@ class User:
         return output
 
 
+def system_python() -> str:
+    """Return the system's Python, or this program's own if the system's is too old for the project."""
+    python = shutil.which("python3", path=SYSTEM_PATH)
+    if python and subprocess.call([python, "-I", "-c", "import sys; sys.exit(sys.version_info < (3, 11))"]) == 0:
+        return python
+    print(f"NOT RUN: the system has no Python 3.11 or newer, so the tests use {sys.executable}", flush=True)
+    return os.path.realpath(sys.executable)
+
+
 def link_prerequisites(directory: Path) -> None:
     """Fill a directory with the system's Python and the programs that the tests may use without asking."""
     source = (ROOT / "tests/support/environment.py").read_text(encoding="utf-8")
     [names] = re.findall(r'STANDARD_PROGRAMS: Final = """(.*?)"""', source, re.S)
-    for name in ("python3", *names.split()):
+    (directory / "python3").symlink_to(system_python())
+    for name in names.split():
         (directory / name).symlink_to(shutil.which(name, path=SYSTEM_PATH) or sys.exit(f"{name} is not installed"))
 
 
@@ -142,15 +153,19 @@ def main() -> None:
     with ExitStack() as stack:
         account = stack.enter_context(unprivileged_account())
         user = User(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-", dir="/tmp"))), account)
-        user.run("make run")
-        user.project = user.project.rename(user.project.with_name("Übung 2"))
-        user.run("make run")
-        user.run("source .venv/bin/activate; echo >>requirements.lock; make .venv/.ready")
-        user.run("source .venv/bin/activate; sed -i '$d' requirements.lock; make .venv/.ready")
+        [suite] = sys.argv[1:] or ["test"]
+        if suite == "test":
+            user.run("make run")
+            user.project = user.project.rename(user.project.with_name("Übung 2"))
+            user.run("make run")
+            user.run("source .venv/bin/activate; echo >>requirements.lock; make .venv/.test")
+            user.run("source .venv/bin/activate; sed -i '$d' requirements.lock; make .venv/.test")
+        else:
+            user.run("make .venv/.ready")
         with unused_proxy() as proxy:
-            output = user.run("source .venv/bin/activate; make test", **proxy)
+            output = user.run(f"source .venv/bin/activate; make {suite}", **proxy)
         if not CLEAN_RESULT.search(output):
-            sys.exit("FAILED: `make test` must end without a warning or a NOT RUN. See the marker `external`.")
+            sys.exit(f"FAILED: `make {suite}` must end without a warning or a NOT RUN. See the marker `external`.")
 
 
 if __name__ == "__main__":

@@ -32,8 +32,9 @@ SETS: Final = {
     "runtime": ("dependencies", "notify"),
     "judge": ("dependencies", "notify", "judge"),
     "demo": ("dependencies", "build-system", "pip"),
-    "dev": ("dependencies", "build-system", "pip", "notify", "dev"),
-    "frameworks": ("dependencies", "build-system", "pip", "notify", "judge", "frameworks"),
+    "test": ("dependencies", "build-system", "pip", "test"),
+    "dev": ("dependencies", "build-system", "pip", "notify", "test", "dev"),
+    "frameworks": ("dependencies", "build-system", "pip", "notify", "judge", "test", "frameworks"),
     "eval": ("dependencies", "build-system", "eval"),
 }
 """The parts of pyproject.toml in each package set: its dependencies, build system, extras and dependency groups."""

@@ -21,10 +21,18 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
-      # .ci/run uses micromamba to install Vale, Helm, the oldest and the newest Python, and npm for `make browser`.
+      # `make check` uses micromamba to install Vale, Helm, npm, and the oldest and the newest Python.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+      # Each failed suite leaves an archive with pytest's JUnit report and the logs of its nodes.
+      - if: failure()
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6
+        with:
+          name: reports-${{ github.run_attempt }}
+          path: .reports/
+          include-hidden-files: true
+          retention-days: 14

@@ -4,8 +4,8 @@ A seeded bug is a list of text edits that remove one safety check. The edits are
 `replication` package, which a child process then imports. The product therefore contains no hooks for seeded bugs, and
 the same bug can be injected into a simulated cluster and into real nodes.
 
-To add a bug, quote the source text and its replacement in `BUGS`, and name the scenarios that attack the property that
-the check protects. `tests/mutation/mutants.py` lists further seeded bugs, which ordinary tests must detect.
+Add a bug only for a guarantee of the threat model. Quote the source text and its replacement in `BUGS`, and name the
+scenarios that attack the guarantee. `tests/mutation/mutants.py` lists further seeded bugs, which ordinary tests must detect.
 """
 
 from __future__ import annotations

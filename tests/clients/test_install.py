@@ -61,7 +61,7 @@ def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path
     # tests/engines/test_image.py runs the block that verifies a release, and test_dev.py there runs the container.
     page = code_blocks(DOCS / "get-started/install.md")
     blocks = [code for _, code in page if "SHA256SUMS" not in code and not code.startswith("docker ")]
-    install, components, client, tested_versions, upgrade, remove_state, remove_packages = blocks
+    install, components, harness, client, tested_versions, upgrade, remove_state, remove_packages = blocks
     shutil.copytree(clone, tmp_path / "origin")
     script = f"""
         cd "$1/origin"
@@ -70,7 +70,8 @@ def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path
         touch src/replication/upgraded.py; commit; cd ../clone
         {install}
         {components}
-        acp-harness list; python -c 'import apprise, pydantic_ai'
+        {harness}
+        python -c 'import apprise, pydantic_ai'
         (python -m venv ../agent; source ../agent/bin/activate; {client} python -c 'import agent_consensus')
         (python -m venv ../locked; source ../locked/bin/activate; {tested_versions} pip check; ../locked/bin/acp -h)
         {upgrade}
@@ -92,6 +93,16 @@ def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path
 def test_make_run_in_a_new_clone_passes_and_installs_both_commands(clone: Path) -> None:
     assert "results are as expected" in run("make", "-C", clone, "run", "ENVIRONMENTS=.")
     assert sorted(path.name for path in clone.glob(".venv/bin/acp*")) == ["acp", "acp-harness"]
+
+
+@pytest.mark.cluster
+def test_uv_sync_in_a_new_clone_prepares_pytest_and_the_harness(tmp_path: Path) -> None:
+    ignored = shutil.ignore_patterns(".*", "uv.lock", "node_modules", "*.egg-info", "build", "dist", "site")
+    shutil.copytree(ROOT, tmp_path / "clone", ignore=ignored)
+    uv = (os.environ.get("UV") or program("uv"), "--directory", tmp_path / "clone", "--system-certs")
+    run(*uv, "sync", "--python", sys.executable)
+    assert "storage-tampered" in run(*uv, "run", "acp-harness", "list")
+    assert " passed" in run(*uv, "run", "pytest")
 
 
 @pytest.mark.cluster

@@ -13,7 +13,7 @@ from replication.cli.common.main import ExitCode
 
 @pytest.mark.slow
 def test_reference_pages_match_code() -> None:
-    assert stale_pages(render_all()) == [], "Run `make reference`."
+    assert stale_pages(render_all()) == [], "Run `make generate`."
 
 
 def test_staleness_check_detects_missing_and_outdated_pages(tmp_path: Path) -> None:

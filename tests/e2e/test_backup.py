@@ -21,7 +21,7 @@ from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.protocol.schema.records import QuorumCertificate
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def with_forged_signature(blocks: bytes) -> bytes:

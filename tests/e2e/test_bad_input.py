@@ -28,7 +28,7 @@ from replication.errors import RemoteError
 from replication.protocol.crypto.pki import key_digest
 from replication.protocol.crypto.roles import Role
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 DEADLINE_SECONDS = 10.0
 

@@ -20,7 +20,7 @@ from replication.api.client import Client
 from replication.cli.common.main import ExitCode
 from replication.enforcer.gate.gate import Gate
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")

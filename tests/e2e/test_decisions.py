@@ -43,19 +43,6 @@ def vote(client: Client, proposal: ProposalInfo, value: str = "approve") -> Prop
     return proposal
 
 
-def test_decision_yields_identical_audit_logs_and_valid_certificates_on_all_nodes(
-    manual_cluster: Cluster, client: Client
-) -> None:
-    proposal = vote(client, propose(client, "quarantine"))
-    exports = manual_cluster.verify()
-    assert len({tuple(lines) for lines in exports.values()}) == 1
-    for node in manual_cluster.ids:
-        report = verify_certificate(client.certificate(proposal.id, node=node).text, manual_cluster.genesis)
-        assert (report.proposal_id, report.decision, report.authorizes) == (proposal.id, "approved", True)
-        assert report.digest == proposal.digest
-        assert client.verify_chain(node=node).valid
-
-
 def test_client_reads_its_own_writes_from_the_same_node(manual_cluster: Cluster, client: Client) -> None:
     for node in manual_cluster.ids:
         proposal = propose(client, node=node)

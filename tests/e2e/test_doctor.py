@@ -11,7 +11,7 @@ from tests.support.real_cluster import Cluster, CommandResult, until
 from replication.api.client import merge
 from replication.cli.common.main import ExitCode
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster: MakeCluster) -> None:

@@ -34,7 +34,7 @@ from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTE
 from agent_consensus.integrations.mcp_proxy.proxy import GATE_ONLY_METHODS
 from replication.cli.common.main import ExitCode
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 SMALL = {"amount": 900}
 RISKY = {"amount": 2000}
@@ -221,7 +221,6 @@ def test_proxy_returns_the_reason_for_a_denial_to_the_model(cluster: Cluster, st
     assert "denied in review, I looked at it" in proxy.response(request_id)["result"]["content"][0]["text"]
 
 
-@pytest.mark.slow
 def test_proxy_without_a_slot_tells_the_model_to_retry(sidecar: RunningSidecar, start_proxy: StartProxy) -> None:
     proxy = start_proxy("--wait", "600")
     token = sidecar.token(proxy.agent)

@@ -18,7 +18,7 @@ from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import ReplicationError
 from replication.node.setup.config import read_config
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def get(port: int, path: str) -> tuple[int, str]:

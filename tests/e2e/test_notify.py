@@ -17,7 +17,7 @@ from tests.support.ui.webhooks import webhook
 
 from replication._util.files import write_private
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 @contextmanager

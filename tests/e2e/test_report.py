@@ -11,7 +11,7 @@ from tests.support.real_cluster import WAIT_SECONDS, until
 
 from replication.cli.common.main import ExitCode
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 EVIL = "<script>console.error('it ran')</script><img src='http://127.0.0.1:9/x'>"
 

@@ -213,7 +213,6 @@ def run_and_summarize(session: Session) -> dict[str, object]:
     }
 
 
-@pytest.mark.slow
 def test_cluster_session_and_local_session_report_same_statistics(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     with connect(cluster.directory) as session:

@@ -17,7 +17,7 @@ from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError, ReviewExpiredError
 from replication.policy.settings import PolicyKind, PolicySettings
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 SCRIPTED = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
 CODES = {"Healthy": 0, "Degraded": 0, "Impaired": ExitCode.CONFLICT, "UNAVAILABLE": ExitCode.UNAVAILABLE}

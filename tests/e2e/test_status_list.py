@@ -30,7 +30,7 @@ from replication.errors import NotFoundError, UsageError
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.verify.status_list import read_head
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

@@ -1,6 +1,6 @@
-"""Fast checks that every seeded bug still applies to the source code and names tests or scenarios that exist.
+"""Checks that the tables of seeded bugs are consistent, and that a bug reaches the process that is tested.
 
-`tests/mutation` and `acp-harness run --bugs` check that each bug is detected, which takes much longer.
+`make lint` checks the bugs' quotations, and `make bugs` checks that each bug is detected, which takes much longer.
 """
 
 from __future__ import annotations
@@ -10,13 +10,16 @@ import re
 import subprocess
 import symtable
 import sys
+from dataclasses import replace
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.mutation.mutants import MUTANTS, MUTANTS_BY_TOPIC
-from tests.mutation.runner import REPOSITORY, Mutant, first_failure
+from tests.docs.pages import DOCS
+from tests.mutation.mutants import MUTANTS, MUTANTS_BY_GUARANTEE
+from tests.mutation.quotations import ALL_BUGS, stale_quotation
+from tests.mutation.runner import Mutant, first_failure
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.bugs import (
@@ -41,8 +44,6 @@ from acp_harness.simulation.enumeration import Case, rows
 from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.strategies import matching
-
-ALL_BUGS: dict[str, Bug | Mutant] = {**{bug.name: bug for bug in (*BUGS, *NODE_BUGS)}, **MUTANTS}
 
 
 def undefined_names(source: str) -> set[str]:
@@ -72,12 +73,20 @@ def test_seeded_bug_patch_applies_at_exactly_one_place_and_compiles(bug: Bug | M
         assert undefined_names(source) <= original_undefined_names(file)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
-def test_keyword_of_each_mutant_selects_at_least_one_test(mutant: Mutant) -> None:
-    source = (REPOSITORY / mutant.test_file).read_text(encoding="utf-8")
-    names = re.findall(r"^(?:async )?def (test_\w+)", source, re.MULTILINE)
-    assert any(mutant.keyword in name for name in names)
+@pytest.mark.parametrize(
+    "change",
+    [{"old": "no such text"}, {"old": " "}, {"file": "moved.py"}, {"keyword": "renamed"}, {"test_file": "moved.py"}],
+    ids=str,
+)
+def test_quotation_check_reports_each_kind_of_stale_mutant(change: dict[str, str]) -> None:
+    mutant = MUTANTS["progress/idle-commands-never-deferred"]
+    assert stale_quotation(mutant) is None
+    assert stale_quotation(replace(mutant, **change))
+
+
+def test_mutants_are_listed_only_under_guarantees_of_the_threat_model() -> None:
+    section = (DOCS / "concepts/threat-model.md").read_text(encoding="utf-8").split("\n## Guarantees\n")[1]
+    assert MUTANTS_BY_GUARANTEE.keys() <= set(re.findall(r"^\| ([^|]+) \|", section.split("\n## ")[0], re.M))
 
 
 @cache
@@ -115,7 +124,7 @@ def test_every_node_bug_has_a_fault_scenario() -> None:
 
 
 def test_seeded_bug_names_are_unique() -> None:
-    assert len(ALL_BUGS) == len(BUGS) + len(NODE_BUGS) + sum(map(len, MUTANTS_BY_TOPIC.values()))
+    assert len(ALL_BUGS) == len(BUGS) + len(NODE_BUGS) + sum(map(len, MUTANTS_BY_GUARANTEE.values()))
     assert len(BUGS) + len(NODE_BUGS) >= 40
 
 
@@ -139,9 +148,8 @@ def test_child_process_imports_patched_source(file: str, error: str) -> None:
     assert output == b"injected\n"
 
 
-@pytest.mark.slow
 def test_mutation_runner_raises_on_invalid_mutant() -> None:
-    mutant = MUTANTS["command-delays/idle-commands-never-deferred"]
+    mutant = MUTANTS["progress/idle-commands-never-deferred"]
     broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
     with pytest.raises(RuntimeError, match="AttributeError"):
         first_failure(broken)

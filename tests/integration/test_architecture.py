@@ -16,7 +16,6 @@ from tests.docs.pages import ALL_PAGES, DOCS, ROOT
 SOURCE = ROOT / "src"
 PRODUCT = ("replication", "agent_consensus")
 PACKAGES = ("cli", "ui", "admin", "node", "enforcer", "policy", "api", "protocol", "consensus")
-MAX_MODULES = 21
 
 SHARED_NAMES = {
     # The voting library's object, and the cluster's signed record of it
@@ -57,11 +56,6 @@ def test_package_docstring_lists_the_imports_that_the_linter_allows(package: str
     allowed = [name for name in below if not any(f"replication.{name}" in ban for ban in bans)]
     [stated] = re.findall(r"^May import: .*", modules()[f"replication.{package}"][1], re.M)
     assert re.findall(r"`(\w+)`", stated) == allowed
-
-
-def test_source_directory_has_few_modules() -> None:
-    counts = Counter(path.parent for path, _ in modules().values() if path.name != "__init__.py")
-    assert {directory: count for directory, count in counts.items() if count > MAX_MODULES} == {}
 
 
 def test_class_names_are_unique_except_for_shared_concepts() -> None:

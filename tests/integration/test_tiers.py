@@ -1,64 +1,204 @@
-"""Every test belongs to a target that CI, `make extended`, `make engines` or `make soak` runs."""
+"""Every test runs in the tier that the rule gives it, and the program that runs a tier loses no failure."""
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import signal
 import subprocess
+import sys
+import tarfile
 import tomllib
+from collections import defaultdict
+from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
+from tests.conftest import tier_of
+from tests.support.admin.issuer import wait_for
+from tests.support.environment import require_programs
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_PATHS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["testpaths"]
+DIRECTORIES = sorted({file.relative_to(ROOT).parts[1] for file in (ROOT / "tests").rglob("test_*.py")})
+
+INNER_TARGETS = {"unprivileged": "portable", "floors": "floor-tests"}
+"""These suites start their tests through a second target, which a dry run does not reach."""
+
+NO_SUITES = ("nice", "pythons", "coverage")
+"""A priority, and the suites that only repeat tests under other conditions."""
 
 
-class Selection(NamedTuple):
-    """The paths and the marker expression of one pytest command."""
-
-    paths: list[Path]
-    expression: str
-    has_few_examples: bool
-
-    def includes(self, file: Path, *, marker: str, hypothesis: bool) -> bool:
-        """Return whether the command runs, in full, a test in `file` that has the given markers."""
-        is_marked = eval(self.expression, {"slow": False, "external": False, marker: True, "hypothesis": hypothesis})
-        return is_marked and any(map(file.is_relative_to, self.paths)) and not (hypothesis and self.has_few_examples)
+@cache
+def recipe(target: str) -> str:
+    return subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True).replace("\\\n", " ")
 
 
-def selections(target: str, settings: str) -> list[Selection]:
-    """Return the pytest commands of a target. A command that leaves out tests by name or by path does not count."""
-    command = ["make", "--dry-run", target, *shlex.split(settings), "OTHER_PYTHONS="]
-    recipe = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    found = []
-    for before, arguments in re.findall(r"^(.*) -m pytest (.*)$", recipe, re.M):
+def suites(tier: str) -> list[str]:
+    """Return the targets of a tier, including those of the tiers before it."""
+    if tier == "quick":
+        return ["test"]
+    names = re.findall(r"[a-z]+", recipe(tier).partition("tier.py")[2].partition(tier)[2])
+    later = [*suites("check"), "engines", "soak-cluster"] if tier == "extended" else []
+    return [INNER_TARGETS.get(name, name) for name in (*names, *later) if name not in NO_SUITES]
+
+
+def selects(target: str, directory: str, markers: set[str]) -> bool:
+    """Return whether a pytest command of the target runs a test that has these markers, anywhere in a directory."""
+    for arguments in re.findall(r" -m pytest ([^;\n]*)", recipe(target)):
         words = shlex.split(arguments)
-        if not any(word.startswith(("-k", "--ignore", "--deselect")) for word in words):
-            expressions = [words[index + 1] for index, word in enumerate(words) if word == "-m"]
-            paths = [Path(word) for word in [word for word in words if word.startswith("tests")] or DEFAULT_PATHS]
-            found.append(Selection(paths, ["True", *expressions][-1], "HYPOTHESIS_PROFILE=quick" in before + settings))
-    return found
+        paths = [word for word in words if word.startswith("tests")]
+        expression = words[words.index("-m") + 1] if "-m" in words else "True" if paths else "quick"
+        is_marked = eval(expression, {}, defaultdict(bool, dict.fromkeys(markers, True)))
+        if is_marked and f"tests/{directory}" in (paths or DEFAULT_PATHS):
+            return True
+    return False
 
 
-@pytest.fixture(scope="module")
-def commands() -> list[Selection]:
-    """Return the pytest commands of all tiers."""
-    suites = re.findall(r"^ *((?:[A-Z_]+=.* )?)suite ([a-z-]+)", (ROOT / ".ci/run").read_text(), re.M)
-    suites += [("", target) for target in ("extended", "floors", "engines", "soak")]
-    # These two targets start their tests through a second target, which a dry run does not reach.
-    inner = {"first-run": "test", "floors": "floor-tests"}
-    return [item for settings, target in suites for item in selections(inner.get(target, target), settings)]
+@pytest.mark.parametrize("markers", [set(), {"slow"}, {"external"}, {"slow", "external"}], ids=sorted)
+def test_every_directory_has_a_suite_in_the_tier_of_each_of_its_tests(markers: set[str]) -> None:
+    def is_run(directory: str) -> bool:
+        given = markers | {"external"} if directory == "system" else markers
+        tier = tier_of(directory, given)
+        return any(selects(suite, directory, {*given, tier}) for suite in suites(tier))
+
+    assert [directory for directory in (*DIRECTORIES, "unlisted") if not is_run(directory)] == ["unlisted"]
 
 
-@pytest.mark.parametrize("hypothesis", [False, True])
-@pytest.mark.parametrize("marker", ["none", "slow", "external"])
-def test_every_test_file_belongs_to_a_tier(commands: list[Selection], marker: str, hypothesis: bool) -> None:
-    files = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("test_*.py")]
-    unlisted = Path("tests/unlisted/test_example.py")
-    assert [
-        file
-        for file in (*files, unlisted)
-        if not any(command.includes(file, marker=marker, hypothesis=hypothesis) for command in commands)
-    ] == [unlisted]
+def test_check_runs_the_quick_tests_and_all_end_to_end_tests_without_root() -> None:
+    assert "portable" in suites("check")
+    for directory in ("unit", "smoke", "integration", "e2e", "docs", "deploy", "harness"):
+        assert selects("portable", directory, {tier_of(directory, ())})
+    assert [file.name for file in (ROOT / "tests/e2e").glob("*.py") if "mark.slow" in file.read_text()] == []
+
+
+def test_help_lists_ten_targets_and_the_contributing_guide_lists_the_others() -> None:
+    shown = re.findall(r"^make (\S+)", subprocess.check_output(["make", "help"], cwd=ROOT, text=True), re.M)
+    guide = (ROOT / ".github/CONTRIBUTING.md").read_text(encoding="utf-8")
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
+    assert len(shown) == 10
+    internal = {"floor-tests", "compatibility-tests", "coverage-tests"}
+    assert {target for target in targets - {*shown} if not re.search(f"`(make )?{target}`", guide)} == internal
+
+
+def test_workers_use_the_hypothesis_seed_that_the_header_shows(tmp_path: Path) -> None:
+    probe = tmp_path / "test_probe.py"
+    probe.write_text("def test_seed(pytestconfig): assert False, f'used {pytestconfig.option.hypothesis_seed}'")
+    command = [sys.executable, "-m", "pytest", "-n1", "-p", "tests.conftest", "--basetemp", f"{tmp_path}/run", probe]
+    environment = {name: value for name, value in os.environ.items() if name != "TESTS_SEED"}
+    output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False).stdout
+    assert re.search(r"--hypothesis-seed=(\d+)\).*used \1\b", output, re.S), output
+
+
+# ------------------------------------------------------------------------------------------------------- .ci/tier.py
+
+MAKEFILE = """
+good other:
+	@echo $@ >>../ran; echo '=== 3 passed in 0.1s ==='
+bad:
+	@echo $@ >>../ran; echo 'FAILED tests/test_a.py::test_b'; echo 'The files of this run remain in ../run'; test -e ../fix
+partial:
+	@echo $@ >>../ran; echo 'NOT RUN: helm is not installed'
+edit:
+	@echo $@ >>../ran; touch new.py
+endless:
+	@echo $@ >>../ran; test -e ../fix || exec sleep 300
+"""
+COMMIT = "git add .; git -c user.name=Test -c user.email=test@example.com commit -q --allow-empty -m Change"
+
+
+class Project:
+    """A repository whose suites only record that they have run."""
+
+    def __init__(self, parent: Path) -> None:
+        require_programs("git", "nice")
+        self.path = parent / "project"
+        self.path.mkdir()
+        (self.path / "Makefile").write_text(MAKEFILE)
+        self.shell(f"git init -q; echo .reports >.gitignore; {COMMIT}")
+        self._ran = parent / "ran"
+
+    def shell(self, script: str) -> None:
+        subprocess.run(["sh", "-ec", script], cwd=self.path, check=True)
+
+    def start(self, *arguments: str, **variables: str) -> subprocess.Popen[str]:
+        self._ran.write_text("")
+        command = [sys.executable, str(ROOT / ".ci/tier.py"), "tier", *arguments]
+        return subprocess.Popen(command, cwd=self.path, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
+
+    def run(self, *arguments: str, **variables: str) -> tuple[int, str]:
+        """Run a tier, and return its exit code and its summary."""
+        with self.start(*arguments, **variables) as process:
+            [summary] = process.communicate()[0].split("===== summary")[1:]
+        return process.returncode, summary
+
+    @property
+    def ran(self) -> list[str]:
+        return sorted(self._ran.read_text().split())
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
+
+
+@pytest.mark.external
+@pytest.mark.parametrize("stages", [["bad partial good"], ["good | nice bad", "partial"]], ids=str)
+def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(project: Project, stages: list[str]) -> None:
+    project.shell("mkdir -p ../run/node-1; cd ../run; touch report.xml node-1/node.log node-1/signing.pem")
+
+    code, summary = project.run(*stages)
+
+    assert code == 1
+    outcomes = dict(re.findall(r"^(\w+) +(\w+) in \d+ s", summary, re.M))
+    assert outcomes == {"bad": "FAILED", "partial": "INCOMPLETE", "good": "passed"}
+    assert all(line in summary for line in ("FAILED tests/test_a.py::test_b", "NOT RUN: helm", "3 passed"))
+    with tarfile.open(project.path / ".reports/tier/bad-run.tar.gz") as archive:
+        assert archive.getnames() == ["report.xml", "node-1/node.log"]
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("change", "options", "variables", "is_repeated"),
+    [
+        (":", ["--resume"], {}, False),
+        (":", [], {}, True),
+        (COMMIT, ["--resume"], {}, True),
+        ("echo >>Makefile", ["--resume"], {}, True),
+        ("touch new.py", ["--resume"], {}, True),
+        ("rm -rf .git", ["--resume"], {}, True),
+        (":", ["--resume"], {"PYTEST_FLAGS": "-k name"}, True),
+        (":", ["--resume"], {"MAKEFLAGS": " -- OTHER_PYTHONS=3.12"}, True),
+    ],
+)
+def test_tier_skips_only_a_suite_that_fully_passed_on_the_same_commit(
+    project: Project, change: str, options: list[str], variables: dict[str, str], is_repeated: bool
+) -> None:
+    assert project.run("--resume", "good bad partial")[0] == 1
+    project.shell(f"touch ../fix; {change}")
+
+    code, summary = project.run(*options, "good bad partial", **variables)
+
+    assert (code, project.ran) == (0, ["bad", *["good"] * is_repeated, "partial"])
+    assert "3 passed" in summary
+
+
+@pytest.mark.external
+def test_tier_with_files_that_change_during_the_run_keeps_no_later_result(project: Project) -> None:
+    assert "not committed" in project.run("--resume", "good edit other")[1]
+    project.shell("rm new.py")
+    project.run("--resume", "good other")
+    assert project.ran == ["other"]
+
+
+@pytest.mark.external
+def test_tier_that_is_interrupted_fails_and_resumes(project: Project) -> None:
+    with project.start("--resume", "good endless other") as process:
+        wait_for(lambda: "endless" in project.ran, "the second suite")
+        process.send_signal(signal.SIGTERM)
+        assert re.findall(r"^(\w+) +INTERRUPTED", process.communicate()[0], re.M) == ["endless", "other"]
+    assert process.returncode == 1
+    project.shell("touch ../fix")
+
+    assert (project.run("--resume", "good endless other")[0], project.ran) == (0, ["endless", "other"])

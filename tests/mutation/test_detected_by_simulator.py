@@ -9,7 +9,6 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.world import run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_seeded_bug_fails_a_simulation(bug: Bug) -> None:
     detection = detect(bug)
@@ -22,7 +21,6 @@ def test_seeded_bug_fails_a_simulation(bug: Bug) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", sorted({bug.family for bug in BUGS} & FAMILIES.keys()))
 def test_scenario_family_without_seeded_bug_passes(family: str) -> None:
     """A family that also failed without a bug would appear to detect every bug."""

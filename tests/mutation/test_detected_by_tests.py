@@ -7,7 +7,6 @@ from tests.mutation.mutants import MUTANTS
 from tests.mutation.runner import Mutant, first_failure
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
 def test_seeded_bug_fails_a_test(mutant: Mutant) -> None:
     failure = first_failure(mutant)

@@ -29,16 +29,6 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = (
-    "crashes",
-    "clocks ahead",
-    "limits misused",
-    "grants",
-    "replicas",
-    "confirmations",
-    "operator takes slots",
-    *WITH_EVERY_RPC,
-)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
@@ -68,9 +58,7 @@ EFFECTS = {
 run_once = lru_cache(len(PLANS))(run_plan)
 
 
-@pytest.mark.parametrize(
-    "plan", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.slow) for name in PLANS]
-)
+@pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, seed: int) -> None:
     result = run_once(plan, seed)
@@ -88,13 +76,7 @@ def test_attackers_get_every_rpc_accepted() -> None:
     assert [call.method for call in CALLS.values() if f"accepted: {call.method}" not in events] == []
 
 
-@pytest.mark.parametrize(
-    "plan",
-    [
-        "crashes",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("archives", "clocks ahead", *WITH_EVERY_RPC)),
-    ],
-)
+@pytest.mark.parametrize("plan", ["crashes", "archives", "clocks ahead", *WITH_EVERY_RPC])
 def test_deployment_in_another_process_with_another_hash_seed_has_the_same_trace(plan: str) -> None:
     program = f"from {run_plan.__module__} import run_plan; print(run_plan({plan!r}, {FIRST}).digest)"
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}

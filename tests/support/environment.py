@@ -37,7 +37,7 @@ STANDARD_PROGRAMS: Final = """
 
 SUITE_SETTINGS: Final = re.compile(
     r"CI|HYPOTHESIS_PROFILE|PAUSES|PICTURES|SIMULATION_(FROM|SEEDS)|FUZZ_(EXECUTIONS|FROM)|SOAK_(DIR|MINUTES)"
-    r"|(BROWSER|CLIENTS|ENGINES|TYPESCRIPT)_DIR|(OLDEST|NEWEST)_PYTHON|UV"
+    r"|(BROWSER|CLIENTS|ENGINES|TYPESCRIPT)_DIR|(OLDEST|NEWEST)_PYTHON|UV|COVERAGE_PROCESS_CONFIG"
     r"|LD_LIBRARY_PATH"  # Some builds of Python do not start without it.
 )
 """The variables that configure the suites themselves."""
@@ -83,6 +83,8 @@ def _replace_environment(early_config: pytest.Config, args: list[str]) -> None:
     for name in ("bin", "home", "tmp"):
         (directory / name).mkdir()
     args[:0] = [f"--basetemp={directory / 'pytest'}", *["--color=no"] * ("NO_COLOR" in os.environ)]
+    if "CI" in os.environ:
+        args.insert(0, f"--junitxml={directory / 'report.xml'}")  # .ci/tier.py saves it if the run fails.
 
     variables = {name: value for name, value in os.environ.items() if SUITE_SETTINGS.fullmatch(name)} | {
         "GRPC_VERBOSITY": "NONE",  # As in `acp`. Otherwise gRPC reports each server that a test stops.

@@ -1,1 +1,1 @@
-"""Generated messages of the protobuf package `replication.v1` (`make proto`). Do not edit."""
+"""Generated messages of the protobuf package `replication.v1` (`make generate`). Do not edit."""

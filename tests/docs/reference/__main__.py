@@ -13,6 +13,6 @@ is_check = parser.parse_args().check
 pages = render_all()
 stale = stale_pages(pages)
 if is_check and stale:
-    sys.exit(f"Stale reference pages: {', '.join(path.name for path in stale)}. Run `make reference`.")
+    sys.exit(f"Stale reference pages: {', '.join(path.name for path in stale)}. Run `make generate`.")
 for path in stale:
     path.write_text(pages[path], encoding="utf-8")

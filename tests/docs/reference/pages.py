@@ -10,7 +10,7 @@ from tests.docs.pages import DOCS
 from tests.docs.reference import cli, configuration, errors, grpc_api, metrics, python_api
 from tests.harness.fault_reference import render_reference as render_fault_scenarios
 
-HEADER = "<!-- Generated from the code by `make reference`. Do not edit. -->"
+HEADER = "<!-- Generated from the code by `make generate`. Do not edit. -->"
 
 RENDERERS: dict[str, Callable[[], Iterator[str]]] = {
     "cli.md": cli.render,

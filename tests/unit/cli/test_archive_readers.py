@@ -113,6 +113,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.slow
 def test_archives_with_gaps_in_each_voter_serve_every_proposal_as_the_node_did(history: History) -> None:
     for path in *history.files("m1")[::2], *history.files("m2")[1::2]:
         path.unlink()
@@ -133,6 +134,7 @@ def test_archive_with_the_tally_suffices_for_the_certificate_unless_it_is_forged
     assert history.read("prop-0001") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_damaged_archive_is_named_and_another_copy_takes_its_place(
     history: History, damage: str, capsys: pytest.CaptureFixture[str]
@@ -147,6 +149,7 @@ def test_damaged_archive_is_named_and_another_copy_takes_its_place(
         history.verify()
 
 
+@pytest.mark.slow
 def test_chain_with_overlapping_exports_verifies_until_an_archive_is_missing(history: History) -> None:
     genesis = history.builder.genesis
     files = history.files("m1")

@@ -148,6 +148,7 @@ def test_report_data_does_not_count_executors_as_voters() -> None:
     assert [proposal.receipts[0].by_executor for proposal in data.proposals[:2]] == [False, True]
 
 
+@pytest.mark.slow
 def test_report_and_database_agree_on_pending_executions() -> None:
     recorder = Recorder()
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):

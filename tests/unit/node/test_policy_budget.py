@@ -67,6 +67,7 @@ def test_policy_budget_delays_enforcer_only_while_neighbor_is_active() -> None:
     assert not budget.must_wait("flood", CONTENTION_SECONDS + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cpu_seconds", "seconds"), [(0.004, 0.02), (0.2, 1.0)])
 def test_policy_budget_never_delays_cheap_or_waiting_evaluations(cpu_seconds: float, seconds: float) -> None:
     assert busy_fraction(cpu_seconds, "quiet", seconds) == 1

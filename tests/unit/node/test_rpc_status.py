@@ -96,6 +96,7 @@ def undeclared_codes(source: str) -> list[str]:
     return [code for code in map(ast.unparse, codes) if code not in declared]
 
 
+@pytest.mark.slow
 def test_every_error_code_that_a_node_returns_is_declared() -> None:
     """The error reference is generated from the error classes and the two enums, so no other code may exist."""
     assert STATUS_BY_REASON.keys() <= {*RpcReason, *Reason, *error_class_codes()}

@@ -87,6 +87,7 @@ def test_finding_on_a_looked_up_value_tells_the_story_but_its_reason_has_no_valu
     assert "Alice" not in result.reason + result.findings[0].source
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["ALICE", TOKEN, list(range(30_000))], ids=["respelled", "secret", "huge"])
 def test_review_with_an_untraceable_look_up_quotes_the_latest_untrusted_text(query: object) -> None:
     result = evaluated(TICKET + ran("find", "u-1", query=query) + 4 * ran("find", "u-1", query=query), id="u-1")

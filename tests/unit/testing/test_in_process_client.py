@@ -129,6 +129,7 @@ def test_shadow_mode_allows_with_a_warning(tmp_path: Path, caplog: pytest.LogCap
     assert "only shadow mode allowed" in caplog.text
 
 
+@pytest.mark.slow
 def test_attacks_on_the_policy_file_quarantine_the_agent(tmp_path: Path) -> None:
     with client_with(tmp_path, "quarantine = { threshold = 1 }\n") as permits:
         agent = Agent(permits)

@@ -53,6 +53,7 @@ def possessive_groups(source: str) -> list[str]:
     return list(filter(has_possessive_group, literals(ast.parse(source))))
 
 
+@pytest.mark.slow
 def test_source_has_no_possessive_group() -> None:
     files = [file for directory in ("src", "deploy", "tests") for file in (ROOT / directory).rglob("*.py")]
     assert len(files) > 500

@@ -326,6 +326,7 @@ async def until_given_up(
         await wait_until(lambda: caplog.text.count("Giving up on") == count)
 
 
+@pytest.mark.slow
 def test_executor_with_retry_option_retries_abandoned_action(
     setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -399,6 +400,7 @@ def test_slow_executor_action_delays_only_actions_on_the_same_agent(
     assert sorted(blocking.started) == sorted({*blocking.started}), "an action ran twice"
 
 
+@pytest.mark.slow
 def test_executor_limits_concurrent_actions(setup: ExecutorSetup) -> None:
     count = module.MAX_CONCURRENT_ACTIONS + 3
     blocking = BlockingHandler()

@@ -149,6 +149,7 @@ def trim(log: VerdictLog, max_bytes: int, expired_ms: int = 0) -> set[tuple[str,
     return losers
 
 
+@pytest.mark.slow
 def test_full_verdict_log_drops_only_the_largest_account_and_proves_the_rest(tmp_path: Path) -> None:
     builder = LedgerBuilder()
     log = VerdictLog(tmp_path / "log")
@@ -399,6 +400,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         )
 
 
+@pytest.mark.slow
 def test_verdict_log_roots_must_be_committed_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -443,6 +445,7 @@ def test_prove_with_arguments_that_imitate_a_verdict_returns_the_real_verdict(tm
     assert prove(tmp_path / "log", [victim.number])[0].verdicts[0][0] == victim
 
 
+@pytest.mark.slow
 def test_verdict_log_flooded_with_long_arguments_stays_bounded_and_predicts_its_retention(tmp_path: Path) -> None:
     path = tmp_path / "log"
     arguments = Raw(encode({"body": '"' * 9000}))

@@ -171,6 +171,7 @@ def test_kept_receipts_stay_charged_to_their_signer(builder: LedgerBuilder) -> N
     assert quotas.usage(builder.store.state)["m4 share"] > 8 * 6 * MAX_TEXT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rejected", [True, False])
 def test_checkpoint_shrinks_the_file_and_keeps_the_rest_charged(builder: LedgerBuilder, *, is_rejected: bool) -> None:
     archive_all(builder)
@@ -184,6 +185,7 @@ def test_checkpoint_shrinks_the_file_and_keeps_the_rest_charged(builder: LedgerB
     assert not is_rejected or (stored < before[0] // 6 and charged < before[1] // 6)
 
 
+@pytest.mark.slow
 def test_records_of_a_flood_are_not_charged_to_another_client() -> None:
     builder = LedgerBuilder(1, rules=dataclasses.replace(OPEN_ENDED, audit_log_mib=2))
     for _ in range(3):
@@ -199,6 +201,7 @@ def test_records_of_a_flood_are_not_charged_to_another_client() -> None:
     check_archive(builder)
 
 
+@pytest.mark.slow
 def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: LedgerBuilder) -> None:
     rng = random.Random(1)
     for number in range(300):
@@ -210,6 +213,7 @@ def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: Ledg
     assert b"MARKER" not in builder.store._connection.serialize()
 
 
+@pytest.mark.slow
 def test_pruning_that_is_killed_at_any_step_resumes(builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.node.storage.checkpoints.STEP_ROWS", 2)
     archive_all(builder)
@@ -264,6 +268,7 @@ def sizes_after(builder: LedgerBuilder, checkpoints: int) -> list[int]:
     return [*(len(re.sub(rb"[0-9a-f]+", b"0", part)) for part in parts), size_of(store)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("total", [20, pytest.param(100, marks=pytest.mark.slow)])
 def test_checkpoints_lengthen_neither_certificates_nor_the_state(total: int) -> None:
     """Numbers count as one digit. The state has the short records of eight days, so it settles after ten."""
@@ -437,6 +442,7 @@ def test_state_that_the_first_voter_approves_alone_after_growth_is_rejected(tric
         verify_export([encode(first), *lines], genuine.genesis, known)
 
 
+@pytest.mark.slow
 def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None:
     first = archive_all(builder)
     second = archive_all(builder)

@@ -71,6 +71,7 @@ def test_store_open_with_missing_file_raises_and_creates_nothing(path: Path) -> 
     assert not path.exists(), "an empty database would let the voter sign conflicting statements"
 
 
+@pytest.mark.slow
 def test_store_open_with_locked_file_raises_storage_error(path: Path) -> None:
     builder = builder_on_disk(path)
     with pytest.raises(StorageError):
@@ -195,6 +196,7 @@ def _edits(path: Path) -> Iterator[tuple[str, str, str, int]]:
     connection.close()
 
 
+@pytest.mark.slow
 def test_corruption_in_any_column_is_detected(path: Path) -> None:
     """Modify each column of each table in several rows. Startup or the scrubber must detect every modification."""
     rich = sample_ledger()
@@ -289,6 +291,7 @@ def test_pending_actions_reflect_decisions_and_receipts(lines: list[str], due: s
     assert list(scrub(builder.store))[-1] == builder.height
 
 
+@pytest.mark.slow
 def test_store_keeps_exactly_the_holds_approved_since_the_last_release() -> None:
     """A terminate action awaits an executor only while its hold is in force."""
     builder = LedgerBuilder()

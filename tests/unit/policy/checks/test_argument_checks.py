@@ -249,6 +249,7 @@ def test_arguments_skip_silences_only_the_named_check(skipped: str) -> None:
     assert {finding.check for finding in findings} == set(CHECKS.names) - {skipped}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "padding",
     [

@@ -46,6 +46,7 @@ def test_full_cache_drops_finished_conversations_first(monkeypatch: pytest.Monke
     assert read(cache, user("One")) is first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "entries",
     [

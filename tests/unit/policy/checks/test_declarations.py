@@ -85,6 +85,7 @@ def test_declaration_of_any_form_frees_no_value_that_it_lacks(schema: object) ->
     assert ("a", "eve") in inspect(POLICY, declaration(schema), "update", {"a": [{"a": "eve"}]}).unknown
 
 
+@pytest.mark.slow
 def test_declaration_with_wide_recursive_union_exceeds_the_budget() -> None:
     schema = {"anyOf": [{}] * 20_000, "properties": {name: {"$ref": "#"} for name in "ab"}}
     arguments: dict[str, Any] = {}

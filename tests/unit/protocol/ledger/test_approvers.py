@@ -261,6 +261,7 @@ def test_device_addition_beyond_limits_is_rejected(builder: LedgerBuilder, limit
     )
 
 
+@pytest.mark.slow
 def test_long_approval_reasons_exhaust_only_that_approvers_quota(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")

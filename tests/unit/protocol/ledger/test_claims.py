@@ -75,6 +75,7 @@ def test_approved_claim_counts_before_its_block_is_stored() -> None:
     assert claim_error(replace(builder.store.state, history=EmptyHistory()), SECOND.within("enforcer"))
 
 
+@pytest.mark.slow
 def test_claim_lookup_beside_a_write_in_another_thread_leaves_the_store_usable(tmp_path: Path) -> None:
     """An erasure fails with "database table is locked" if a query of the same connection is still open."""
     genesis = LedgerBuilder().genesis

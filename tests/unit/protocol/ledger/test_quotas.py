@@ -103,6 +103,7 @@ def test_flood_by_one_party_leaves_room_for_every_other(builder: LedgerBuilder, 
     assert refusal(builder, removal(builder)) == ""
 
 
+@pytest.mark.slow
 def test_invented_clients_are_forgotten_and_a_flooder_is_not(
     builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,6 +319,7 @@ def test_smallest_total_fits_a_checkpoint_beside_a_flood_of_the_socket(voters: i
         ClusterRules(audit_log_mib=least_mib - 1).require_satisfiable(names)
 
 
+@pytest.mark.slow
 def test_refund_returns_room_to_clients_and_keeps_the_rest_charged(builder: LedgerBuilder) -> None:
     flood(builder, hold("mallory"))
     state = builder.store.state

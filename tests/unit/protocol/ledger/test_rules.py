@@ -318,6 +318,7 @@ def test_target_lock_covers_proposals_opened_before_locking_was_enabled() -> Non
     verify_independently(builder)
 
 
+@pytest.mark.slow
 def test_target_lock_cost_does_not_grow_with_open_proposals() -> None:
     def steps(proposals: int) -> int:
         """Return the number of Python lines that the ledger, verifier and library run for this many proposals."""
@@ -734,6 +735,7 @@ def test_batch_with_too_many_governance_proposals_is_rejected() -> None:
         builder.application.admit(encode(builder.batch(*changes)))
 
 
+@pytest.mark.slow
 def test_long_receipts_use_up_their_signers_audit_log_quota() -> None:
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, audit_log_mib=32))
     codes = []

@@ -106,6 +106,7 @@ def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: p
         assert name == "open" or getattr(restarted, name) == getattr(running, name), name
 
 
+@pytest.mark.slow
 def test_open_proposal_with_padded_commands_keeps_no_padding_in_memory() -> None:
     builder = LedgerBuilder()
     proposal = structs.replace(builder.proposal(by="m4"), evidence=NO_EVIDENCE)

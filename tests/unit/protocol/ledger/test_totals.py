@@ -216,6 +216,7 @@ def test_call_of_a_blocked_agent_is_not_charged(builder: LedgerBuilder, monkeypa
     require_verifier_refuses(builder, permit, monkeypatch)
 
 
+@pytest.mark.slow
 def test_flood_of_charges_uses_up_only_the_quota_of_its_agent() -> None:
     builder = LedgerBuilder(rules=ClusterRules(audit_log_mib=32))
     while not (reason := spend(builder, charge(0), agent="flood")):

@@ -51,6 +51,7 @@ def test_batching_grace_period_scales_with_block_latency() -> None:
     assert [grace_ms(block_ms, 200) for block_ms in (0, 80, 250, 3_000)] == [25, 40, 100, 1_000]
 
 
+@pytest.mark.slow
 def test_batching_with_concurrent_clients_puts_all_requests_in_one_block() -> None:
     world: Any = SmallWorld()
     acknowledged = world.checkers.acknowledged
@@ -126,6 +127,7 @@ def test_agenda_is_accepted_only_from_coordinator_and_once_per_round() -> None:
         world.core(3).receive("m0", Agenda(agenda.height, 5 * agenda.batches), now_ms)
 
 
+@pytest.mark.slow
 def test_message_count_grows_linearly_with_cluster_size() -> None:
     world = SmallWorld(13)
     world.pass_ms(1_000)

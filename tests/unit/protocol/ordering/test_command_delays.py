@@ -95,6 +95,7 @@ def test_obsolete_ballot_does_not_hide_censorship() -> None:
     world.until(lambda: not world.waiting, 4_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reported_by", ["m0", "m1"])
 def test_delayed_ballots_do_not_hide_proposal_censorship(reported_by: str) -> None:
     """The coordinator ensures that the followers are timing one of these ballots whenever the batch is reported."""
@@ -127,6 +128,7 @@ def is_suspected(world: SmallWorld, for_ms: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_followers_do_not_blame_coordinator_for_evicted_command() -> None:
     world = SmallWorld(ways_ms=(10,) * 4)
     world.host(3).vanish()
@@ -177,6 +179,7 @@ def test_followers_do_not_blame_coordinator_for_clock_skew(
     assert not is_suspected(world, 6_000)
 
 
+@pytest.mark.slow
 def test_censorship_is_detected_with_large_max_clock_skew() -> None:
     world = SmallWorld()
     wide = ClusterRules(max_clock_skew_ms=600_000, max_status_list_age_ms=2_400_000)

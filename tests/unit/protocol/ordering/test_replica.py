@@ -355,6 +355,7 @@ def test_replica_stops_signing_only_on_proof_of_disk_rollback(world: SmallWorld)
     assert "backup" in core.replica.signing_disabled_reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 1])
 def test_cluster_after_long_idle_period_decides_next_proposal(world: SmallWorld, index: int) -> None:
     """The proposal is dated long after the last block, and may be submitted to the coordinator or a follower."""
@@ -485,6 +486,7 @@ def test_crashed_coordinator_is_replaced_and_new_view_is_recorded(voters: int) -
     assert core.application.state.recorded_view == core.replica.view
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("way_ms", "sync_ms"), [(350, 1), (1, 600), (500, 1_000)])
 def test_cluster_with_latency_above_base_timeouts_makes_progress(way_ms: int, sync_ms: int) -> None:
     """Every proposal is decided, and the view changes eventually stop."""
@@ -613,6 +615,7 @@ def test_coordinator_omits_duplicate_commands_from_block(world: SmallWorld) -> N
     assert bytes(world.host(1).store.block(height + 1)[0].text).count(b"signedbatch") == 1
 
 
+@pytest.mark.slow
 def test_long_command_queue_of_one_voter_causes_no_view_change() -> None:
     """The voter reports the end of its queue as overdue, with a different command for each follower."""
     world = SmallWorld(syncs_ms=(5, 5, 5, 5))

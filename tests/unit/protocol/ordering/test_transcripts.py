@@ -1,7 +1,7 @@
 """Golden transcripts of the ordering protocol, which list every message of a scenario in readable form.
 
-The files in `transcripts/` are recorded from deterministic simulations. After an intended protocol change, delete the
-files, run this module, and review the diff.
+The files in `transcripts/` are recorded from deterministic simulations. After an intended protocol change, run
+`make generate` and review the diff.
 """
 
 from __future__ import annotations
@@ -270,13 +270,12 @@ def slow_disk(cluster: RecordingCluster) -> None:
 
 @pytest.mark.parametrize("play", SCENARIOS)
 def test_messages_exchanged_in_each_scenario_match_golden_file(
-    play: Callable[[RecordingCluster], None], monkeypatch: pytest.MonkeyPatch
+    play: Callable[[RecordingCluster], None],
+    check_golden_file: Callable[[Path, str], None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Host, "policy_us", 1)
     cluster = RecordingCluster()
     play(cluster)
     text = f"{inspect.getdoc(play)}\n\n{LEGEND}\n{cluster.transcript()}"
-    file = DIRECTORY / f"{play.__name__}.txt"
-    if not file.exists():
-        file.write_text(text, encoding="utf-8")
-    assert file.read_text(encoding="utf-8") == text
+    check_golden_file(DIRECTORY / f"{play.__name__}.txt", text)

@@ -23,6 +23,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXTS, VALUES, max_size=4), st.sampled_from([1, 50]))
 def test_shorten_arguments_with_any_value_is_canonical_and_bounded(members: dict[str, Any], copies: int) -> None:
     raw = canonical_json({"copies": [members] * copies, **members})

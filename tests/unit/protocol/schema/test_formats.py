@@ -1,15 +1,16 @@
 """Every format that is signed, sent or stored, pinned in tests/vectors/formats.txt.
 
 The file has each tag, field, type, bound and default, and no name of a class. Renaming a class leaves it unchanged;
-anything that would change which bytes are written or accepted shows as a difference. If that is intended, delete the
-file and run this test: it writes a new one. Released formats may only grow (see tests/integration/test_releases.py),
-and those of the nodes may do so only with a new protocol version.
+anything that would change which bytes are written or accepted shows as a difference. If that is intended, run
+`make generate`. Released formats may only grow (see tests/integration/test_releases.py), and those of the nodes may do
+so only with a new protocol version.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import make_dataclass
 from importlib import import_module
 from pathlib import Path
@@ -89,12 +90,8 @@ def default(field: inspect.Field) -> str:
     return f" = {encode(value).decode()}"
 
 
-def test_wire_formats_match_golden_file() -> None:
-    description = formats(*product_types())
-    if not FILE.exists():
-        FILE.write_text(description, encoding="utf-8")
-        pytest.fail(f"{FILE.name} was regenerated; review the diff and commit it")
-    assert FILE.read_text(encoding="utf-8") == description
+def test_wire_formats_match_golden_file(check_golden_file: Callable[[Path, str], None]) -> None:
+    check_golden_file(FILE, formats(*product_types()))
 
 
 @pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)

@@ -347,6 +347,7 @@ def test_call_whose_review_is_only_in_archives_is_not_listed_as_expired(
 # Requests that are sent again, or that name another agent
 
 
+@pytest.mark.slow
 def test_list_and_stream_with_many_errors_before_a_permit_show_the_allowed_call(voters: LoggedVoters) -> None:
     request = voters.request()
     for _ in range(20):
@@ -404,6 +405,7 @@ def test_views_with_unauthorized_agent_count_the_call_as_denied(voters: LoggedVo
 # Denied calls among reviewed calls
 
 
+@pytest.mark.slow
 def test_list_calls_behind_many_pending_reviews_has_denied_calls_on_the_first_page(
     voters: LoggedVoters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -428,6 +430,7 @@ def test_list_calls_with_voters_that_skip_a_rejected_call_returns_it_once(voters
 # Other memberships
 
 
+@pytest.mark.slow
 def test_list_and_stream_with_two_faulty_voters_of_seven_return_each_call_once(voters: LoggedVoters) -> None:
     before = [voters.call() for _ in range(10)]
     invented_ms = voters.now_ms

@@ -86,6 +86,7 @@ def test_verify_certificate_with_any_value_changed_fails() -> None:
     assert len(tried) > 100
 
 
+@pytest.mark.slow
 def test_verify_certificate_with_field_from_another_decision_fails() -> None:
     for first in certificates():
         for other in certificates():

@@ -9,7 +9,7 @@ from tests.e2e.conftest import MakeCluster
 
 from replication.cli.common.main import ExitCode
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def test_audit_verify_finds_an_entry_that_was_altered_on_a_running_nodes_disk(make_cluster: MakeCluster) -> None:

@@ -132,6 +132,7 @@ def _is_blamed_for_late_vote(entry: Entry) -> bool:
     return isinstance(entry.data, Equivocation)
 
 
+@pytest.mark.slow
 def test_verify_export_with_entry_duplicated_fails() -> None:
     for forgery in _every_entry(lambda entries, at: entries.insert(at, entries[at])):
         refuses(forgery)
@@ -177,6 +178,7 @@ def test_verify_export_rejects_block_with_same_timestamp_as_previous_block() -> 
 # ----------------------------------------------------------------------------------------------------- without the keys
 
 
+@pytest.mark.slow
 def test_verify_export_with_flipped_bit_fails() -> None:
     lines = builder().export()
     for number, line in enumerate(lines):
