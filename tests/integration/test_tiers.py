@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -83,9 +84,11 @@ def test_help_lists_ten_targets_and_the_contributing_guide_lists_the_others() ->
 
 
 def test_workers_use_the_hypothesis_seed_that_the_header_shows(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "tests/conftest.py", tmp_path)
     probe = tmp_path / "test_probe.py"
     probe.write_text("def test_seed(pytestconfig): assert False, f'used {pytestconfig.option.hypothesis_seed}'")
-    command = [sys.executable, "-m", "pytest", "-n1", "-p", "tests.conftest", "--basetemp", f"{tmp_path}/run", probe]
+    command = [sys.executable, "-m", "pytest", "-n1", "-c", "pyproject.toml", "--confcutdir", str(tmp_path)]
+    command += ["--basetemp", str(tmp_path / "run"), str(probe)]
     environment = {name: value for name, value in os.environ.items() if name != "TESTS_SEED"}
     output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False).stdout
     assert re.search(r"--hypothesis-seed=(\d+)\).*used \1\b", output, re.S), output
@@ -97,7 +100,8 @@ MAKEFILE = """
 good other:
 	@echo $@ >>../ran; echo '=== 3 passed in 0.1s ==='
 bad:
-	@echo $@ >>../ran; echo 'FAILED tests/test_a.py::test_b'; echo 'The files of this run remain in ../run'; test -e ../fix
+	@echo $@ >>../ran; echo 'FAILED tests/test_a.py::test_b'; echo 'The files of this run remain in ../run'
+	@test -e ../fix
 partial:
 	@echo $@ >>../ran; echo 'NOT RUN: helm is not installed'
 edit:

@@ -269,7 +269,7 @@ def sizes_after(builder: LedgerBuilder, checkpoints: int) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("total", [20, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("total", [20, 100])
 def test_checkpoints_lengthen_neither_certificates_nor_the_state(total: int) -> None:
     """Numbers count as one digit. The state has the short records of eight days, so it settles after ten."""
     builder = LedgerBuilder()

@@ -142,7 +142,7 @@ def database_bytes(builder: LedgerBuilder) -> int:
 @pytest.mark.parametrize(
     "length",
     # SQLite wastes the most on rows that are a little longer than half of a page.
-    [1_300, 60_000, *(pytest.param(length, marks=pytest.mark.slow) for length in range(0, 6_500, 500))],
+    [1_300, 60_000, *range(0, 6_500, 500)],
 )
 @pytest.mark.parametrize(
     "grow",
