@@ -116,7 +116,7 @@ class Tier:
         for directory in FAILED_RUN.findall(output):
             self._save_failed_run(suite, Path(directory))
         if tested_state() != self.state:
-            self.state = None  # Somebody changed the files meanwhile, so the results belong to no commit.
+            self.state = None  # The files have changed meanwhile, so the results belong to no commit.
         if outcome == "passed" and self.state:
             (self._directory / f"{suite}.passed").write_text(self.results[suite], "utf-8")
 

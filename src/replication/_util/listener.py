@@ -390,10 +390,10 @@ class SingleRequestProtocol(asyncio.Protocol):
     """A minimal HTTP server for a node's monitoring port, which handles one short request per connection.
 
     The request body is never read, so the work per connection is bounded, unlike with a full HTTP server. `handler` is
-    called with the method, the path and the headers.
+    called with the path and the headers.
     """
 
-    def __init__(self, handler: Callable[[str, str, Mapping[str, str]], Awaitable[HttpResponse]]) -> None:
+    def __init__(self, handler: Callable[[str, Mapping[str, str]], Awaitable[HttpResponse]]) -> None:
         self._handler = handler
         self._chunks: list[bytes] = []
         self._task: asyncio.Task[None] | None = None
@@ -424,7 +424,7 @@ class SingleRequestProtocol(asyncio.Protocol):
         }
         method, path, *_ = *lines[0].split(maxsplit=2), "", ""
         with closing(self._transport):
-            status, headers, body = await self._handler(method, path, request_headers)
+            status, headers, body = await self._handler(path, request_headers)
             head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             text = f"HTTP/1.1 {status.value} {status.phrase}\r\n{head}Connection: close\r\nContent-Length: {len(body)}"
             self._transport.write(f"{text}\r\n\r\n".encode() + (b"" if method == "HEAD" else body))

@@ -98,9 +98,6 @@ class FairQueue(Generic[Owner, Item]):
         self._level = 0.0
         """The virtual time, which is the accumulated cost of the owner that was served last."""
 
-    def __bool__(self) -> bool:
-        return bool(self._waiting)
-
     def __iter__(self) -> Iterator[Owner]:
         return iter(self._waiting)
 

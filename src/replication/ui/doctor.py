@@ -28,7 +28,6 @@ from replication.admin.doctor.checks import (
 from replication.admin.doctor.doctor_outcomes import (
     NODE_ADVICE,
     diagnose_refusals,
-    diagnose_reported_ages,
     unusable_status_list,
 )
 from replication.admin.doctor.doctor_permits import (
@@ -43,6 +42,7 @@ from replication.admin.doctor.doctor_policies import (
     diagnose_policies,
 )
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
+from replication.api.client.config import genesis_of
 from replication.api.client.status import merge
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.enforcer.gate.cache import age_seconds, require_fresh
@@ -79,9 +79,6 @@ async def examine_cluster(
     observed = await collect_observations(config, min(SURVEY_SECONDS, seconds), note)
     findings = [*diagnose(observed), *await _check_permits(config, observed, seconds, note)]
     findings += _check_policies(observed.statuses, note)
-    if config.genesis is None:
-        note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
-        findings += _with_impact(list(diagnose_reported_ages(observed.statuses)), len(observed.statuses))
     online = online_endpoints(config, observed.statuses)
     return findings + await check_node_lists(config, online, seconds), online
 
@@ -161,8 +158,9 @@ async def check_node_lists(
     config: ClientConfig, nodes: tuple[Endpoint, ...], seconds: float, *, ignores_remote_errors: bool = False
 ) -> list[DoctorFinding]:
     """Report each node from which a gate gets no usable status list within `seconds`."""
-    if (genesis := config.genesis) is None or not nodes:
+    if not nodes:
         return []
+    genesis = genesis_of(config)
 
     async def check(node: str) -> DoctorFinding | None:
         try:
@@ -215,7 +213,7 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
                 page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR)
                 changes_ms = [entry.time_ms for entry in page.items]
                 approvers = await client.approvers()
-                epoch = None if config.genesis is None else await client.epoch()
+                epoch = await client.epoch()
             except (RemoteError, VerificationError) as error:
                 note(f"Cannot read the audit log: {error}")
         hashes = await _fetch_hashes(client, statuses, seconds)
@@ -232,7 +230,7 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
         failures=failures,
         membership=membership,
         summary=summary,
-        cluster_id=None if config.genesis is None else config.genesis.cluster,
+        cluster_id=genesis_of(config).cluster,
         client_certificate=CertificateState.of(config),
         view_changes_ms=changes_ms,
         hashes=hashes,

@@ -288,5 +288,5 @@ def test_listen_when_up_returns_once_the_address_can_be_bound(monkeypatch: pytes
     addresses = iter(["192.0.2.1:9101", "192.0.2.1:9101", f"127.0.0.1:{pick_free_ports(1)[0]}"])
     monkeypatch.setattr(probes, "BIND_RETRY_SECONDS", 0)
     monkeypatch.setattr(probes, "listen_at", lambda _, setting: listen_at(next(addresses), setting))
-    with asyncio.run(probes.listen_when_up("", "monitoring.listen")) as listener:
+    with asyncio.run(probes.listen_when_up("")) as listener:
         assert listener.getsockname()[0] == "127.0.0.1"

@@ -16,7 +16,7 @@ from replication.admin.doctor.checks import (
     diagnose,
     prefixes_to_compare,
 )
-from replication.admin.doctor.doctor_outcomes import diagnose_refusals, diagnose_reported_ages
+from replication.admin.doctor.doctor_outcomes import diagnose_refusals, unusable_status_list
 from replication.api.messages import (
     Backlog,
     ClusterStatus,
@@ -28,6 +28,7 @@ from replication.api.messages import (
     VoterInfo,
     VoterState,
 )
+from replication.enforcer.gate.cache import ahead_error
 from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Replace
 
@@ -318,20 +319,12 @@ def test_doctor_reports_critical_finding_when_connected_node_makes_no_progress(
 
 
 @pytest.mark.parametrize(
-    ("age_ms", "advice"),
-    [
-        (60_000, None),
-        (60_001, "quorum"),
-        (-10_000, None),
-        (-10_001, "wait 10 seconds"),
-        (-900_000, "wait 900 seconds"),
-        (-900_001, "acp admin repair-clock"),
-    ],
+    ("seconds", "advice"), [(10.001, "wait 10 seconds"), (900, "wait 900 seconds"), (900.001, "acp admin repair-clock")]
 )
-def test_doctor_without_genesis_file_checks_the_reported_age(age_ms: int, advice: str | None) -> None:
-    findings = diagnose_reported_ages(statuses_with("node-3", max_status_list_age_ms=60_000, status_list_age_ms=age_ms))
-    found = [(str(advice) in finding.advice, "repair-clock" in finding.advice) for finding in findings]
-    assert found == ([] if advice is None else [(True, "repair-clock" in advice)])
+def test_unusable_status_list_that_is_ahead_advises_a_repair_only_for_a_long_wait(seconds: float, advice: str) -> None:
+    finding = unusable_status_list("node-3", ahead_error(seconds), "")
+    assert advice in finding.advice
+    assert ("repair-clock" in finding.advice) == ("repair-clock" in advice)
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,7 @@ def test_report_and_database_agree_on_pending_executions() -> None:
 
 
 def test_report_data_of_empty_audit_log_is_empty() -> None:
-    data = build_report_data([], None)
+    data = build_report_data([], make_genesis().epoch)
     assert (data.proposals, data.size, data.median_ms) == ((), 0, None)
 
 
@@ -187,7 +187,7 @@ def test_report_data_rejects_invalid_vote_values_and_too_many_voters() -> None:
         return Entry(2, AuditEventType.TALLY, "prop-0001", "cluster", Tally(*facts, votes=cast), 1, "")
 
     with pytest.raises(ResponseError, match="invalid vote value: 'asked'"):
-        build_report_data([counted({"node-1": "asked"})], None)
+        build_report_data([counted({"node-1": "asked"})], make_genesis().epoch)
     with pytest.raises(ResponseError, match="more than"):
         build_report_data(
             [counted({f"m{number}": "approve" for number in range(MAX_PARTICIPANTS + 1)})], make_genesis().epoch

@@ -11,6 +11,7 @@ import pytest
 
 from replication.consensus import ConsensusConfig
 from replication.consensus.approval import ApprovalRules
+from replication.errors import InvalidConfigError
 
 NAN = math.nan
 INF = math.inf
@@ -74,6 +75,12 @@ def test_consensus_config_with_invalid_proposal_limit_raises(value: Any) -> None
 def test_consensus_config_with_non_boolean_allow_vote_change_raises(value: Any) -> None:
     with pytest.raises(ValueError, match="allow_vote_change must be True or False"):
         ConsensusConfig(allow_vote_change=value)
+
+
+@pytest.mark.parametrize("value", [None, {"reason_required": True}])
+def test_consensus_config_with_approval_of_another_type_raises(value: Any) -> None:
+    with pytest.raises(InvalidConfigError, match="ApprovalRules"):
+        ConsensusConfig(approval=value)
 
 
 def test_consensus_config_is_immutable() -> None:

@@ -46,6 +46,14 @@ def test_copy_evidence_returns_deep_copy_with_plain_types() -> None:
     assert json.loads(canonical_json(copy))
 
 
+@pytest.mark.parametrize("value", ["text", 2**53 - 1, 0.5])
+def test_copy_evidence_with_subclass_of_scalar_returns_the_built_in_type(value: object) -> None:
+    """Libraries such as numpy return such subclasses, whose `str` need not be their value."""
+    subclass = type("Scalar", (type(value),), {"__str__": lambda _: "other"})
+    copied = copy_evidence({"score": subclass(value)})["score"]
+    assert (copied, type(copied)) == (value, type(value))
+
+
 @pytest.mark.parametrize("value", [[1], "text", 5, b"x", {"a": float("nan")}, {"a": {1: 2}}, {"a": {1, 2}}])
 def test_copy_evidence_with_invalid_json_object_raises(value: object) -> None:
     with pytest.raises(InvalidEvidenceError, match="evidence must be a JSON object"):

@@ -80,3 +80,7 @@ def test_audit_log_usage_of_a_single_agent_warns_although_the_share_has_room() -
     usage = audit_log_usage(exhausted(32, [call]).store.state, "m1")
     nearly_full = [(item.quota, item.enforcer, item.account) for item in usage if item.used >= 0.8 * item.limit]
     assert nearly_full == [("audit_log_client", "gateway", "support")]
+
+
+def test_audit_log_usage_of_a_node_that_is_no_voter_is_empty() -> None:
+    assert list(audit_log_usage(LedgerBuilder().store.state, "x1")) == []

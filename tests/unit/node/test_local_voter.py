@@ -8,13 +8,15 @@ import pytest
 from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import PURGE_INTERVAL_MS, LocalVoter, VoteState
 from replication.protocol.ledger.admission import read_command
+from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AGE_MS
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
-from replication.protocol.schema.epochs import Remove, Replace, prove_possession
+from replication.protocol.schema.epochs import Remove, RepairClock, Replace, UpdateRules, prove_possession
 from replication.protocol.schema.records import SignedBallot
 
 
@@ -293,3 +295,67 @@ def test_ballot_with_a_backlog_of_one_party_includes_the_vote_for_another(floode
     assert ballot is not None
     assert voter.has_ordinary_votes
     assert "m2" in ledger.block(ballot.body).state.open[urgent.digest].votes
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_manual_vote_on_unsupported_protocol_version_can_only_reject() -> None:
+    """A version that a quorum cannot run would halt the cluster."""
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, protocol_version=PROTOCOL_VERSION))
+    change = UpdateRules(replace(OPEN_ENDED, protocol_version=PROTOCOL_VERSION + 1))
+    proposal = ledger.proposal("governance", "", evidence=change)
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=False)
+    voter.committed(ledger.block(ledger.batch(proposal)))
+    outcome = voter.cast(proposal.digest, VoteValue.APPROVE, "manual", ledger.now_ms)
+    assert outcome is not None
+    assert (outcome.reason, voter.ballot()) == (Reason.GOVERNANCE_REFUSED, None)
+    assert voter.cast(proposal.digest, VoteValue.REJECT, "manual", ledger.now_ms) is None
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_clock_repair_discards_early_votes_on_proposals_dated_in_the_future() -> None:
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    ledger.now_ms += 100 * MAX_PROPOSAL_AGE_MS
+    announce_proposals(ledger, voter, "m1", 1)
+    ledger.decide("governance", "clock", evidence=RepairClock())
+    voter.committed(ledger.block(after_ms=-100 * MAX_PROPOSAL_AGE_MS))
+    assert [*voter.writes.values()] == [None]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_new_policy_gets_announced_proposal_only_once_it_is_committed() -> None:
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    batch = ledger.batch(ledger.proposal())
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    voter.change_policy(has_policy=True, approver_policy=None)
+    assert not voter.policy_requests
+    voter.committed(ledger.block(batch))
+    assert voter.policy_requests == [*batch.proposals]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_uncounted_early_approval_is_dropped_after_the_policy_is_removed() -> None:
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    batch = ledger.batch(ledger.proposal())
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    voter.policy_voted(voter.policy_requests.pop().digest, VoteValue.APPROVE, "", ledger.now_ms)
+    voter.change_policy(has_policy=False, approver_policy=None)
+    voter.committed(ledger.block(batch))
+    assert (voter.policy_requests, voter.ballot(), [*voter.writes.values()]) == ([], None, [None])
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_manual_vote_before_the_block_is_written_frees_no_early_vote_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The proposal was never on an agenda, so it has no slot to give back."""
+    monkeypatch.setattr("replication.node.core.local_voter.MAX_EARLY_VOTES", 1)
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    announce_proposals(ledger, voter, "m1", 1)
+    proposal = ledger.proposal()
+    execution = ledger.block(ledger.batch(proposal))
+    voter.cast(proposal.digest, VoteValue.REJECT, "manual", ledger.now_ms)
+    voter.committed(execution)
+    voter.on_agenda(read_command(encode(ledger.batch(ledger.proposal()))), ledger.now_ms)
+    assert not voter.policy_requests

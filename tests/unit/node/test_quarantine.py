@@ -370,6 +370,15 @@ def test_release_closes_no_own_proposal_above_seen(voter: Voter) -> None:
     assert not voter.waits().close
 
 
+def test_release_of_a_parent_closes_own_proposal_for_its_sub_agent(voter: Voter) -> None:
+    """The ledger ends only the proposals for the released name, but the release has also ended the count."""
+    voter.denies(3, "team/a", fixed_parts=2)
+    own = voter.opens_own()
+    voter.decides("quarantine", "team")
+    voter.decides("release", "team")
+    assert voter.waits() == Actions(close=[own.digest])
+
+
 def test_rejected_release_keeps_the_count(voter: Voter) -> None:
     voter.denies(3)
     voter.decides("quarantine")
@@ -541,6 +550,15 @@ def test_counts_under_a_flood_are_bounded_and_keep_other_accounts() -> None:
     assert sum(map(bool, counts.writes.values())) == len(counts)
 
 
+def test_retry_after_the_window_counts_as_the_newest_call() -> None:
+    counts = CallCounts(lambda _: CountRule(3, WINDOW_MS))
+    first = counted(0, "bot")
+    second = structs.replace(counted(1, "bot"), time_ms=1)
+    retry = structs.replace(first, time_ms=WINDOW_MS)
+    assert [counts.add(call) for call in (first, second, retry)] == [True] * 3
+    assert counts.of_root("bot", WINDOW_MS) == [second, retry]
+
+
 @pytest.fixture
 def world() -> Iterator[SmallWorld]:
     with fast_signatures():
@@ -635,3 +653,32 @@ def test_count_survives_a_clock_repair_that_ends_its_proposal(voter: Voter) -> N
     voter.commits(after_ms=-100 * WINDOW_MS)
     voter.policy.step(voter.builder.application.state, voter.builder.now_ms, tuple)
     assert voter.proposes(10_000) == QUARANTINED
+
+
+def test_clock_set_back_before_the_first_turn_does_not_delay_the_proposal(voter: Voter) -> None:
+    voter.waits()
+    voter.denies(3)
+    voter.builder.now_ms -= 60_000
+    voter.policy.step(voter.builder.application.state, voter.builder.now_ms, tuple)
+    assert voter.proposes() == QUARANTINED
+
+
+def test_marked_calls_whose_evidence_is_missing_still_count(voter: Voter) -> None:
+    builder = voter.builder
+    for _ in range(3):
+        call = builder.pending_call(voter.request())
+        execution = builder.block(builder.batch(call), *builder.votes(call, reject="m1 m2 m3", reason=ATTACK_MARK))
+        voter.policy.committed(execution, lambda _: None, None)
+    assert voter.proposes() == QUARANTINED
+
+
+def test_mark_by_approver_of_a_group_that_the_voter_does_not_follow_does_not_count() -> None:
+    voter = Voter(rules=ClusterRules(approval=ApprovalRules(groups={"oncall": frozenset({"@anna"})})))
+    builder = voter.builder
+    phone = enrolled(builder, "anna")
+    call = builder.pending_call(voter.request())
+    mark = builder.relay(phone.approval(call.digest, "reject", ATTACK_MARK))
+    for block in [builder.batch(call)], [mark], builder.votes(call, reject="m1 m2 m3"):
+        voter.policy.committed(builder.block(*block), builder.store.disclosures.get, None)
+    assert builder.application.state.finished(call.digest)
+    assert not voter.policy.stats.counted

@@ -10,17 +10,21 @@ from typing import Any
 
 import pytest
 from msgspec import structs
+from tests.support.protocol.recorder import make_genesis
 
 from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus, VoteValue
 from replication.errors import UnavailableError
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.cache import ConsoleCache
+
+EPOCHS = EpochChain(make_genesis())
 
 
 class CancellationSwallowingClient:
     """A fake client whose calls swallow the first cancellation, as a call that completes at that moment can."""
 
-    def __init__(self) -> None:
-        self.config = SimpleNamespace(genesis=None)
+    def epoch_chain(self) -> EpochChain:
+        return EPOCHS
 
     def __getattr__(self, name: str) -> Any:
         async def call(*_: object, **__: object) -> AuditHead:
@@ -60,7 +64,7 @@ def test_with_calls_after_erasure_omits_the_arguments(monkeypatch: pytest.Monkey
     async def call(*_: object, **__: object) -> ProposalInfo:
         return stored[-1]
 
-    client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), call=call)
+    client: Any = SimpleNamespace(epoch_chain=lambda: EPOCHS, call=call)
     cache = ConsoleCache(client, "node-1")
     assert asyncio.run(cache.with_calls([listed]))[0].evidence == {"to": "ACME"}
     stored.append(listed)
@@ -79,7 +83,7 @@ def test_submit_vote_for_a_node_that_is_down_reports_it_and_does_not_retry() -> 
         return CALL
 
     async def work() -> None:
-        client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), vote=vote)
+        client: Any = SimpleNamespace(epoch_chain=lambda: EPOCHS, vote=vote)
         cache = ConsoleCache(client, None)
         cache.open = (CALL,)
         await cache.submit_vote(CALL.id, ["node-1", "node-2"], VoteValue.APPROVE, "")

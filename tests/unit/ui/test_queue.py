@@ -12,10 +12,12 @@ import pytest
 from msgspec import structs
 from starlette.exceptions import HTTPException
 from tests.support.protocol.approvers import Phone
+from tests.support.protocol.recorder import make_genesis
 
 from replication._util.codec import encode
 from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo
 from replication.protocol.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.ballots import are_identical
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser
@@ -43,7 +45,7 @@ def first_page(proposals: list[ProposalInfo], agent: str = "") -> QueuePage:
     async def read(request: Any, node: str) -> ProposalInfo:
         return next(item for item in proposals if item.id == request.proposal_id)
 
-    client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), call=read)
+    client: Any = SimpleNamespace(epoch_chain=lambda: EpochChain(make_genesis()), call=read)
     cache = ConsoleCache(client, "node-1")
     cache.open = tuple(proposals)
     return asyncio.run(read_page(cache, lambda item: item.action != "quarantine", QueueFilter(agent), 0))

@@ -10,13 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
-from replication.api.messages import ClusterStatus, LedgerRefusal
+from replication.api.messages import LedgerRefusal
 from replication.enforcer.errors import StatusListUnusableError
-from replication.enforcer.gate.cache import ahead_error
 from replication.errors import ReplicationError
 from replication.node.core.dry_run import Operation
 from replication.protocol.ledger.results import Reason
-from replication.protocol.schema.voting_rules import ClusterRules
 
 ARCHIVE_ADVICE: Final = (
     "Fix any problem with the nodes' archive directories, and wait for the next checkpoint. If the problem returns, "
@@ -76,16 +74,3 @@ def unusable_status_list(source: str, error: ReplicationError, advice: str) -> D
         return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.")
     message = f"gates that use only this source are blocking all agents: {error}"
     return DoctorFinding(Severity.CRITICAL, source, message, advice)
-
-
-def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[DoctorFinding]:
-    """Check the age that each node reports for its status list. Without the genesis file, no list can be verified."""
-    for node, status in statuses.items():
-        age_ms = status.status_list_age_ms
-        if age_ms < -2 * ClusterRules().max_clock_skew_ms:
-            error = ahead_error(-age_ms / 1000, "the node's")
-        elif age_ms > status.max_status_list_age_ms:
-            error = StatusListUnusableError("stale", f"the status list is {age_ms // 1000} s old")
-        else:
-            continue
-        yield unusable_status_list(node, error, NODE_ADVICE)

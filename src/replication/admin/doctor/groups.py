@@ -88,12 +88,12 @@ def blocked_groups(
 
 def change_warnings(
     proposal: ProposalInfo,
-    epochs: EpochChain | None,
+    epochs: EpochChain,
     policies: Mapping[str, ApproverPolicy],
     approvers: Collection[ApproverInfo],
 ) -> list[str]:
     """Return a warning for each group that an open governance proposal would block. Other proposals are ignored."""
-    if epochs is None or proposal.action != GOVERNANCE or proposal.decided:
+    if proposal.action != GOVERNANCE or proposal.decided:
         return []
     epoch = epochs.latest
     enrolled = {approver.name: approver for approver in approvers}

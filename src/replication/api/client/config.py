@@ -234,6 +234,13 @@ def followed_files(config: ClientConfig) -> CredentialFiles | None:
     return files if files is not None and files.loaded == own else None
 
 
+def genesis_of(config: ClientConfig) -> Genesis:
+    """Return the genesis file of a configuration. Commands always have one, because they read it from a directory."""
+    if config.genesis is None:
+        raise UsageError("Verification requires the genesis file. Specify the cluster directory with --dir DIR.")
+    return config.genesis
+
+
 def trusted_epochs(config: ClientConfig, genesis: Genesis) -> KnownEpochs:
     """Return the epochs that the host has stored, for one new client.
 

@@ -182,8 +182,7 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
         if proposal.action == RELEASE:
             ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
             proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
-    has_genesis = client.config.genesis is not None
-    voting = client.epoch().voting if has_genesis else ClusterRules().voting
+    voting = client.epoch().voting
     return [
         _case_from_proposal(proposal, voter, voting, named=named)
         for proposal in proposals

@@ -28,7 +28,6 @@ from replication.enforcer.gate.cache import age_seconds
 from replication.enforcer.gate.mirror import serve_mirror
 from replication.enforcer.gate.sources import WebSource, node_sources
 from replication.enforcer.gate.sync import StatusListSync
-from replication.errors import CallerError
 from replication.protocol.verify.status_list import StatusListReport
 
 MetricsOption = Annotated[
@@ -73,17 +72,16 @@ def publish(
         acp service publish /var/www/acp --dir viewer
         acp service publish status-list --dir viewer --listen 0.0.0.0:8080
     """
-    from replication.api.client import (
-        AsyncClient,  # imported here so that a sidecar that follows mirrors does not load gRPC
-    )
+    # Imported here so that a sidecar that follows mirrors does not load gRPC.
+    from replication.api.client import AsyncClient
+    from replication.api.client.config import genesis_of
 
     config = options.viewer_config("publisher")
-    if config.genesis is None:
-        raise CallerError("Verifying the status list requires the genesis file. Specify --dir DIR.")
-    epoch = trusted_epoch(epoch, options.directory, config.genesis)
-    publisher = StatusListSync(config.genesis, output_dir, epoch)
+    genesis = genesis_of(config)
+    epoch = trusted_epoch(epoch, options.directory, genesis)
+    publisher = StatusListSync(genesis, output_dir, epoch)
     # Each URL gets its own sync with no shared files, which detects a mirror that has the head but lacks a bucket.
-    watchers = {WebSource(url): StatusListSync(config.genesis, pin=epoch) for url in watch or ()}
+    watchers = {WebSource(url): StatusListSync(genesis, pin=epoch) for url in watch or ()}
     syncs = {str(output_dir): publisher} | {source.name: watcher for source, watcher in watchers.items()}
 
     async def work() -> None:

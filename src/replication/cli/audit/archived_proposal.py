@@ -209,9 +209,9 @@ def from_archives(
     Raises:
         RemoteError: The archives do not have the proposal either.
     """
-    genesis = client.config.genesis
-    if genesis is None or error.reason == Reason.UNKNOWN_PROPOSAL:
+    if error.reason == Reason.UNKNOWN_PROPOSAL:
         raise error
+    genesis = client.epoch_chain().genesis
     archives = (
         archives_in(directories, genesis)
         if directories

@@ -12,6 +12,7 @@ from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication.api.client import AsyncClient
+from replication.api.client.config import genesis_of
 from replication.api.messages import VoteValue
 from replication.cli.audit.archive_files import expand, local_archives
 from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
@@ -73,7 +74,7 @@ def report(
 
 def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     config = options.client_config()
-    archives = [] if config.genesis is None else local_archives(config.genesis, options.directory, options.node_dir)
+    archives = local_archives(genesis_of(config), options.directory, options.node_dir)
 
     async def load() -> ReportInput:
         observations = await collect_observations(config, min(SURVEY_SECONDS, options.timeout), note)

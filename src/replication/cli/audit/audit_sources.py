@@ -11,7 +11,7 @@ from typing import Final
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import DoctorFinding, Observations, diagnose
-from replication.api.client import AsyncClient, merge
+from replication.api.client import AsyncClient
 from replication.api.messages import EntryInfo, UnmetCondition
 from replication.cli.audit.archive_files import naming, read_lines
 from replication.cli.audit.audit_summary import ReportData, build_report_data
@@ -87,9 +87,8 @@ async def load_from_cluster(
     Raises:
         ResponseError: The node returned invalid entries.
     """
-    genesis = client.config.genesis
-    status = await client.status()
-    node = status.node_id
+    genesis = client.epoch_chain().genesis
+    node = (await client.status()).node_id
     head = await client.audit_head(node=node)
     start = max(0, head.audit_size - last)
     entries = []
@@ -100,17 +99,16 @@ async def load_from_cluster(
     collected.start = start
     evidence = {entry.proposal_id: entry.evidence for entry in entries if entry.event_type == AuditEventType.PROPOSE}
     collected.add(map(read_entry, entries), evidence)
-    if genesis is not None:
-        _add_exports(collected, archives, genesis, last, head.audit_size)
-    data = build_report_data(collected.entries, None if genesis is None else genesis.epoch, start, collected.evidence)
+    _add_exports(collected, archives, genesis, last, head.audit_size)
+    data = build_report_data(collected.entries, genesis.epoch, start, collected.evidence)
     missing = {}
     for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
         with suppress(NotFoundError):  # Its tally is in a gap.
             missing[name] = (await client.get_proposal(name, node=node)).missing
-    epoch = None if genesis is None else await client.epoch(node=node)
+    epoch = await client.epoch(node=node)
     return ReportInput(
-        name=status.name if genesis is None else genesis.name,
-        cluster_id=status.cluster_id if genesis is None else genesis.cluster,
+        name=genesis.name,
+        cluster_id=genesis.cluster,
         generated_ms=host_time_ms(),
         source=(
             f"This report uses the audit log of {node}, which was not verified (use acp audit "
@@ -191,10 +189,9 @@ async def _read_entries(
     return entries
 
 
-def _live_status(observations: Observations, epoch: Epoch | None) -> LiveStatus | None:
+def _live_status(observations: Observations, epoch: Epoch) -> LiveStatus | None:
     if not observations.statuses:
         return None
-    voters = [voter.id for voter in merge(observations.statuses).voters] if epoch is None else epoch.ids
     membership = observations.membership
     faulty = [] if membership is None else [voter.id for voter in membership.voters if voter.faulty]
-    return LiveStatus(assess(voters, observations.statuses, faulty), diagnose(observations))
+    return LiveStatus(assess(epoch.ids, observations.statuses, faulty), diagnose(observations))

@@ -15,6 +15,7 @@ import typer
 from replication._util.files import read_file, sync_directory, write_file
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
+from replication.api.client.config import genesis_of
 from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
 from replication.cli.common.signals import until_stopped
@@ -60,9 +61,8 @@ def stream(
         if path.exists() and not path.is_file():
             raise CallerError(f"{path} is not a regular file. Specify a file, or omit --output to write to stdout.")
     config, _ = options.cluster_config()
-    if config.genesis is None:
-        raise CallerError("Verifying the events requires the genesis file. Specify --dir DIR or --node-dir DIR.")
-    sink = _Sink(config.genesis, _load_cursor(config.genesis.cluster, cursor, cursor_file), output, cursor_file)
+    genesis = genesis_of(config)
+    sink = _Sink(genesis, _load_cursor(genesis.cluster, cursor, cursor_file), output, cursor_file)
     sink.save_cursor()  # A file that is not writable must fail before the first event.
 
     async def copy_events() -> None:

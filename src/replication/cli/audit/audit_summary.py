@@ -197,7 +197,7 @@ class Event:
 
 def build_report_data(
     entries: Iterable[Entry],
-    genesis_epoch: Epoch | None,
+    genesis_epoch: Epoch,
     start: int = 0,
     evidence: Mapping[str, dict[str, Any] | None] | None = None,
 ) -> ReportData:
@@ -206,7 +206,7 @@ def build_report_data(
     Args:
         entries: The audit entries in order. Before `start`, only entries of the `HISTORY_EVENT_TYPES` are needed, so
             that membership and equivocations are known from the beginning.
-        genesis_epoch: The first epoch of the cluster. If None, the voters are inferred from the votes.
+        genesis_epoch: The first epoch of the cluster.
         start: The sequence number of the first entry that the report covers.
         evidence: The evidence of the proposals, by proposal ID.
 
@@ -231,22 +231,22 @@ def build_report_data(
 class ReportData:
     """The history of a cluster, computed from the audit entries numbered `first` to `size` - 1."""
 
-    def __init__(self, genesis_epoch: Epoch | None, start: int) -> None:
+    def __init__(self, genesis_epoch: Epoch, start: int) -> None:
         self.first = start
-        self.rules: ClusterRules | None = genesis_epoch.rules if genesis_epoch else None
-        self.membership: tuple[Voter, ...] = genesis_epoch.voters if genesis_epoch else ()
-        self.decided_under: dict[str, tuple[ClusterRules | None, tuple[Voter, ...]]] = {}
+        self.rules = genesis_epoch.rules
+        self.membership: tuple[Voter, ...] = genesis_epoch.voters
+        self.decided_under: dict[str, tuple[ClusterRules, tuple[Voter, ...]]] = {}
         self.size = 0
         self.begin_ms = 0
         self.end_ms = 0
         self.view_changes: list[Event] = []
         self.changes: list[Event] = []
         self.equivocations: list[Event] = []
-        self._executors = {executor.id for executor in genesis_epoch.executors} if genesis_epoch else set()
+        self._executors = {executor.id for executor in genesis_epoch.executors}
         self._proposals: dict[str, ProposalHistory] = {}
         self._terminated: dict[str, ProposalHistory] = {}
         """The terminate proposal that is in force, by target."""
-        self._voters = {voter: Participation(voter) for voter in genesis_epoch.ids} if genesis_epoch else {}
+        self._voters = {voter: Participation(voter) for voter in genesis_epoch.ids}
         self._voted: set[tuple[str, str]] = set()
         self._pending_voters: set[str] = set()
         self._counts = AgreementCounts()

@@ -24,7 +24,7 @@ from replication.api.messages import (
     StatementInfo,
     SubmitStatementRequest,
 )
-from replication.errors import CallerError, UsageError
+from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.schema.records import (
     AddDevice,
@@ -41,23 +41,19 @@ class KeyFile:
 
     Raises:
         KeyFileError: The key file cannot be loaded.
-        CallerError: The key is not enrolled, or the client has no genesis file.
+        CallerError: The key is not enrolled.
     """
 
     def __init__(self, client: Client, path: Path) -> None:
         self._client = client
         self._key = SigningKey.load(path)
-        if client.config.genesis is None:
-            raise UsageError(
-                "Signing with a device key requires the cluster's genesis file. Specify --dir or --node-dir."
-            )
         approver = find_device_owner(client.call_confirmed(ListApproversRequest()), self._key.public_key)
         if approver is None:
             raise CallerError(
                 f"The key in {path} is not enrolled or has been removed. Run 'acp admin approvers list' to see "
                 "the enrolled devices."
             )
-        self.cluster = client.config.genesis.cluster
+        self.cluster = client.epoch_chain().genesis.cluster
         self.approver = approver
 
     def submit(self, record: Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant) -> StatementInfo:

@@ -182,7 +182,7 @@ def describe_update(
 
 def epochs_for(client: Client, *proposals: ProposalInfo) -> EpochChain | None:
     """Return the verified epochs, which show what a governance proposal changes, or None if they are not needed."""
-    if client.config.genesis is None or all(proposal.action != GOVERNANCE for proposal in proposals):
+    if all(proposal.action != GOVERNANCE for proposal in proposals):
         return None
     client.epoch()
     return client.epoch_chain()

@@ -55,7 +55,7 @@ def grants(
 
 def grants_in_force(client: Client) -> Iterator[GrantInfo]:
     """Yield the grants that f + 1 voters report, if the client can ask them. One node could hide a grant."""
-    if client.config.genesis is None or not client.config.discover_voters:
+    if not client.config.discover_voters:
         yield from client.grants()
         return
     page: GrantPage = client.call_confirmed(ListGrantsRequest())

@@ -129,7 +129,7 @@ def certificate(
 ) -> CommandResult | None:
     """Fetch the decision certificate of a proposal.
 
-    The certificate is verified if the genesis file is available. On a terminal, the command prints a summary of the
+    The command verifies the certificate with the genesis file. On a terminal, the command prints a summary of the
     verified certificate. Use --output or a pipe to get the certificate itself. If the proposal is archived, or the
     cluster is down, the command reads the archives.
 
@@ -149,10 +149,9 @@ def certificate(
     text = fetched.text.removesuffix("\n") if output_format == "json" else _envelope(fetched.text.removesuffix("\n"))
     if output is not None:
         write_lines(output, [text])
-        checked = "verified" if fetched.verified else "not verified because no genesis file is available"
         document = {"proposal_id": proposal_id, "file": output, "verified": fetched.verified}
         return CommandResult(
-            document, messages=f"Saved the decision certificate of {proposal_id} to {output} ({checked})."
+            document, messages=f"Saved the decision certificate of {proposal_id} to {output} (verified)."
         )
     if fetched.report is not None and is_stdout_terminal():
         return CommandResult(

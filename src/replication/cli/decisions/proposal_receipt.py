@@ -14,7 +14,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, confirm, pairs
 from replication.cli.decisions.service_execute import executor_name
-from replication.errors import CallerError, OperatorError
+from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.schema.records import Receipt, Signed
 
@@ -44,11 +44,6 @@ def receipt(
             name = executor_name(client.config)
             key = SigningKey.load(options.node_dir / "signing.pem")
             proven = client.certificate(proposal_id).report
-            if proven is None:
-                raise OperatorError(
-                    f"Cannot verify the decision because {options.node_dir} has no genesis.json. Copy the "
-                    "cluster's genesis file to that directory."
-                )
         elif membership.executors:
             names = ", ".join(executor.id for executor in membership.executors)
             raise CallerError(

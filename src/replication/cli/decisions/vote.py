@@ -85,7 +85,7 @@ def vote(
     # Read the membership first. An error after the write would wrongly suggest that the vote failed.
     membership = client.voters()
     current = client.get_proposal(proposal_id)
-    is_final = not yes and client.config.genesis is not None and not client.epoch().rules.allow_vote_change
+    is_final = not yes and not client.epoch().rules.allow_vote_change
     question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
     epochs = _before_vote(client, current, membership, "" if yes else question)
     proposal = client.vote(proposal_id, value, reason, request_id=request_id)
@@ -149,4 +149,4 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
 def _has_only_former_voters(client: Client) -> bool:
     """Return whether the client calls only nodes whose responses it rejects, as after a vote on one's own removal."""
     names = {endpoint.voter_id for endpoint in client.endpoints}
-    return client.config.genesis is not None and names.isdisjoint(client.epoch_chain().latest.ids)
+    return names.isdisjoint(client.epoch_chain().latest.ids)

@@ -23,6 +23,7 @@ from replication.admin.doctor.doctor_outcomes import (
     PUBLISHER_ADVICE,
     unusable_status_list,
 )
+from replication.api.client.config import genesis_of
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
@@ -30,7 +31,7 @@ from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
 from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource
-from replication.errors import ReplicationError, UsageError
+from replication.errors import ReplicationError
 from replication.protocol.schema.genesis import Genesis
 from replication.ui.doctor import Note, check_node_lists, examine_cluster, pass_gate
 
@@ -84,7 +85,7 @@ def doctor(
         findings += check_stopped_policies(options.directory or options.node_dir, [node.voter_id for node in online])
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
-        *asyncio.run(check_status_lists(config.genesis, sources, note)),
+        *asyncio.run(check_status_lists(genesis_of(config), sources, note)),
         *_check_local_files(options.directory or options.node_dir),
     ]
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
@@ -102,17 +103,13 @@ def local_status_list(directory: Path | None) -> list[StatusListSource]:
     return [DirectorySource(StatusListCache(directory / "gate"))] if directory and (directory / "gate").is_dir() else []
 
 
-async def check_status_lists(
-    genesis: Genesis | None, sources: Sequence[StatusListSource], note: Note
-) -> list[DoctorFinding]:
+async def check_status_lists(genesis: Genesis, sources: Sequence[StatusListSource], note: Note) -> list[DoctorFinding]:
     """Return the findings about published status lists."""
     return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, item, note) for item in sources))))
 
 
-async def _check_status_list(genesis: Genesis | None, source: StatusListSource, note: Note) -> DoctorFinding | None:
+async def _check_status_list(genesis: Genesis, source: StatusListSource, note: Note) -> DoctorFinding | None:
     """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
-    if genesis is None:
-        raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
     try:
         age, limit = await pass_gate(genesis, source)
     except ReplicationError as error:

@@ -18,6 +18,7 @@ from replication.admin.doctor.checks import Availability, DoctorFinding
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig, ClusterOverview, merge
 from replication.api.client.async_client import SURVEY_TIMEOUT_SECONDS
+from replication.api.client.config import genesis_of
 from replication.api.client.epochs import fetch_epochs
 from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.main import ExitCode
@@ -140,8 +141,7 @@ async def _examine(
     """Return the doctor's serious findings, worst first. The nodes that did not respond are not waited for again."""
     online = replace(config, endpoints=online_endpoints(config, statuses), discover_voters=False)
     findings, _ = await examine_cluster(online, options.timeout, lambda _: None)
-    if config.genesis is not None:
-        findings += await check_status_lists(config.genesis, local_status_list(options.directory), lambda _: None)
+    findings += await check_status_lists(genesis_of(config), local_status_list(options.directory), lambda _: None)
     serious = (finding for finding in findings if finding.is_serious)
     return sorted(serious, key=lambda finding: -list(Availability).index(finding.impact))
 

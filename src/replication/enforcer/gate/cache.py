@@ -52,7 +52,7 @@ def require_fresh(report: StatusListReport) -> None:
     # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound behind
     # them.
     if -age > 2 * rules.max_clock_skew_ms / 1000:
-        raise ahead_error(-age, "this host's")
+        raise ahead_error(-age)
     if not report.time_ms:
         raise StatusListUnusableError("stale", "a clock repair has voided the status list. Wait for the next one")
     if age > rules.max_status_list_age_ms / 1000:
@@ -63,13 +63,13 @@ def require_fresh(report: StatusListReport) -> None:
         )
 
 
-def ahead_error(seconds: float, whose: str) -> StatusListUnusableError:
+def ahead_error(seconds: float) -> StatusListUnusableError:
     """Return the error for a status list that is dated in the future. Its first sentence is followed by the fix."""
     fix = f"wait {seconds:.0f} seconds" if seconds <= MAX_WAIT_SECONDS else "run `acp admin repair-clock`"
     return StatusListUnusableError(
         "ahead",
-        f"the status list is {seconds:.0f} s ahead of {whose} clock. Correct the clocks of this host and of the nodes. "
-        f"If the problem remains, {fix}",
+        f"the status list is {seconds:.0f} s ahead of this host's clock. Correct the clocks of this host and of the "
+        f"nodes. If the problem remains, {fix}",
     )
 
 

@@ -390,7 +390,7 @@ class Core:
         if fetch is not self._fetching:
             return len(page)  # The request has already timed out.
         if not page:
-            self._end_fetch(now_ms, helped=False)
+            self._end_fetch(fetch, now_ms, helped=False)
             self._next_probe_ms = now_ms + SWEEP_INTERVAL_MS
             self._join_if_caught_up(fetch.peer, height, now_ms)
             return 0
@@ -403,10 +403,10 @@ class Core:
                 if self.is_full:
                     break
         except PeerError:
-            self._end_fetch(now_ms, helped=False)
+            self._end_fetch(fetch, now_ms, helped=False)
             raise
         if taken == len(page):
-            self._end_fetch(now_ms, helped=page[-1][0].height >= fetch.height)
+            self._end_fetch(fetch, now_ms, helped=page[-1][0].height >= fetch.height)
             # A busy cluster always has another block, so a page that took little time must count as well.
             if now_ms - fetch.started_ms <= MAX_JOIN_LAG_MS and height <= self.replica.height:
                 self._join_if_caught_up(fetch.peer, height, now_ms)
@@ -421,13 +421,9 @@ class Core:
         if len(self._peers_not_ahead.intersection(epoch.ids)) > epoch.max_faulty:
             self.replica.join(now_ms)
 
-    def _end_fetch(self, now_ms: int, *, helped: bool) -> None:
-        fetch = self._fetching
+    def _end_fetch(self, fetch: Fetch, now_ms: int, *, helped: bool) -> None:
         self._fetching = None
-        if fetch is not None:
-            self._block_sync.record_response(
-                fetch.peer, fetch.height - 1, now_ms - fetch.started_ms, now_ms, helped=helped
-            )
+        self._block_sync.record_response(fetch.peer, fetch.height - 1, now_ms - fetch.started_ms, now_ms, helped=helped)
 
     # ------------------------------------------------------------------------------------------------- - client inputs
 
@@ -953,7 +949,7 @@ class Core:
                 del self._submissions[digest]
                 self.replica.withdraw([digest])
         if self._fetching is not None and now_ms - self._fetching.started_ms > 2 * self._fetching.timeout_ms:
-            self._end_fetch(now_ms, helped=False)
+            self._end_fetch(self._fetching, now_ms, helped=False)
 
     def _cutoff_ms(self, now_ms: int) -> int:
         """Return the time before which evidence is old enough to be erased (§16).

@@ -556,7 +556,7 @@ class MonitoringServer:
         """Return the asyncio protocol for a connection that a `Listener` has accepted."""
         return SingleRequestProtocol(self.handle)
 
-    async def handle(self, _method: str, path: str, headers: Mapping[str, str]) -> HttpResponse:
+    async def handle(self, path: str, headers: Mapping[str, str]) -> HttpResponse:
         """Return the response to an HTTP request."""
         if path != "/metrics":
             return health_response(path, self._readiness)

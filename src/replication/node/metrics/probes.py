@@ -26,29 +26,31 @@ STARTING: Final = "the node is starting"
 BIND_RETRY_SECONDS: Final = 1.0
 BIND_WARNING_SECONDS: Final = 60.0
 
+_SETTING: Final = "monitoring.listen"
+
 _log = logging.getLogger(__name__)
 
 
-def try_listen(address: str, setting: str) -> socket.socket | None:
+def try_listen(address: str) -> socket.socket | None:
     """Return a listening socket, or None if the host does not have the address yet.
 
     Raises:
         ListenError: The address cannot be bound for another reason.
     """
     try:
-        return listen_at(address, setting)
+        return listen_at(address, _SETTING)
     except ListenError as error:
         if not error.is_address_missing:
             raise
     return None
 
 
-async def listen_when_up(address: str, setting: str) -> socket.socket:
+async def listen_when_up(address: str) -> socket.socket:
     """Return a listening socket as soon as the address can be bound. The node keeps voting meanwhile."""
     log = LimitedLog(_log, BIND_WARNING_SECONDS)
     while True:
         try:
-            return await asyncio.to_thread(listen_at, address, setting)  # Resolving a name can block.
+            return await asyncio.to_thread(listen_at, address, _SETTING)  # Resolving a name can block.
         except ListenError as error:
             log.warning("%s Retrying every %g s.", error, BIND_RETRY_SECONDS)
         await asyncio.sleep(BIND_RETRY_SECONDS)
@@ -70,7 +72,7 @@ class StartupProbes:
     def __enter__(self) -> Self:
         if self._address:
             with suppress(ListenError):  # The node reports the error, unless its directory is in use.
-                self._socket = listen_at(self._address, "monitoring.listen")
+                self._socket = listen_at(self._address, _SETTING)
                 self._thread.start()
         return self
 
@@ -98,7 +100,7 @@ class StartupProbes:
         listener.close_connections()
 
 
-async def _respond(_method: str, path: str, _headers: Mapping[str, str]) -> HttpResponse:
+async def _respond(path: str, _headers: Mapping[str, str]) -> HttpResponse:
     if path == "/metrics":
         return HTTPStatus.SERVICE_UNAVAILABLE, {"Content-Type": "text/plain"}, f"{STARTING}\n".encode()
     return health_response(path, lambda: STARTING)

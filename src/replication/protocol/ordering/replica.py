@@ -494,7 +494,7 @@ class Replica(Generic[E_]):
         if self._round.block is None:
             self._propose()
         elif self.is_coordinator and now_ms - self._round.sent_ms >= self._repeat_step_ms:
-            self._repeat_step()
+            self._repeat_step(self._round.block)
         self._watch_coordinator()
         if now_ms - self._builder.swept_ms >= self._settings.repeat_ms:
             self._builder.sweep(now_ms)
@@ -614,15 +614,13 @@ class Replica(Generic[E_]):
         """
         return max(self.pacemaker.repeat_ms, min(self.pacemaker.last_block_ms, self.pacemaker.busy_timeout_ms // 4))
 
-    def _repeat_step(self) -> None:
+    def _repeat_step(self, block: Block) -> None:
         """Resend the proposed block or its prepare certificate to the followers that have not replied."""
         round_ = self._round
         round_.sent_ms = self._now_ms
-        if round_.block is None:
-            return
-        step: Statement = self._statement_for(Prepare if round_.prepared is None else Commit, round_.block)
+        step: Statement = self._statement_for(Prepare if round_.prepared is None else Commit, block)
         answered = round_.signatures.get(step, {})
-        have_block = round_.signatures.get(self._statement_for(Prepare, round_.block), {})
+        have_block = round_.signatures.get(self._statement_for(Prepare, block), {})
         for voter in self.epoch.ids:
             if voter == self.voter or voter in answered:
                 continue

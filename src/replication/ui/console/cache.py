@@ -32,7 +32,6 @@ from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
@@ -113,9 +112,8 @@ class ConsoleCache:
     def __init__(self, client: AsyncClient, own_node: str | None) -> None:
         self.client = client
         self.own_node = own_node
-        genesis = client.config.genesis
-        self.cluster = "" if genesis is None else genesis.cluster
-        self.epochs: EpochChain | None = None if genesis is None else client.epoch_chain()
+        self.epochs = client.epoch_chain()
+        self.cluster = self.epochs.genesis.cluster
         self.approvers: tuple[messages.ApproverInfo, ...] = ()
         self.approver_policies: dict[str, messages.ApproverPolicy] = {}
         """The self-reported policy of each voter that uses the `approvers` policy."""
@@ -145,32 +143,30 @@ class ConsoleCache:
 
     @property
     def rules(self) -> ClusterRules:
-        """The current voting rules, or the default rules if there is no genesis file to verify them."""
-        return ClusterRules() if self.epochs is None else self.epochs.latest.rules
+        """The current voting rules."""
+        return self.epochs.latest.rules
 
     @property
     def max_faulty(self) -> int:
         """The number of faulty voters that the cluster tolerates."""
-        return max_byzantine_faults(len(self.voters) or 1)
+        return max_byzantine_faults(len(self.voters))
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """The current voters: verified if the console has the genesis file, and otherwise as its node lists them."""
-        if self.epochs is not None:
-            return tuple(self.epochs.latest.ids)
-        return () if self.membership is None else tuple(voter.id for voter in self.membership.voters)
+        """The voters of the newest verified epoch."""
+        return tuple(self.epochs.latest.ids)
 
     @property
     def health(self) -> ClusterHealth:
         """The condition of the voters according to the latest survey, without their proven faults."""
-        return assess(self.voters, self.statuses) if self.voters else ClusterHealth((), "", 0, 0)
+        return assess(self.voters, self.statuses)
 
     @property
     def shadow_agents(self) -> list[str]:
         """The agents that the operator's own node, or more than f nodes, report as in shadow mode."""
         reports = Counter(agent for status in self.statuses.values() for agent in shadow_agents([status]))
         own = shadow_agents(status for node, status in self.statuses.items() if node == self.own_node)
-        max_faulty = len(self.statuses) if self.epochs is None else self.epochs.latest.max_faulty
+        max_faulty = self.epochs.latest.max_faulty
         return sorted(agent for agent, count in reports.items() if count > max_faulty or agent in own)
 
     def description(self, proposal: ProposalInfo) -> Description:
@@ -178,8 +174,6 @@ class ConsoleCache:
 
     def describe_awaited_approvals(self, proposal: ProposalInfo) -> str:
         """Describe the approvals that nodes with the `approvers` policy are waiting for."""
-        if self.epochs is None:
-            return ""
         return describe_awaited_approvals(
             proposal, self.approver_policies, self.approvers, self.epochs.latest.max_faulty
         )
@@ -197,7 +191,7 @@ class ConsoleCache:
 
     async def certificate(self, proposal_id: str) -> str:
         """Fetch a proposal's decision certificate, trying each voter until one returns a valid certificate."""
-        *others, last = (self.own_node,) if self.own_node or self.epochs is None else self.epochs.latest.ids
+        *others, last = (self.own_node,) if self.own_node else self.epochs.latest.ids
         for node in others:
             with contextlib.suppress(ReplicationError):
                 return (await self.client.certificate(proposal_id, node=node)).text
@@ -336,12 +330,9 @@ class ConsoleCache:
 
     async def _refresh(self) -> None:
         await self.read_approvers()  # Every confirmed request also updates `epochs`.
-        if self.epochs is None:
-            self.membership = await self.client.voters(node=self.own_node)
-        else:
-            if self.own_node:
-                await self.client.epoch(node=self.own_node)
-            self.membership = _membership(self.epochs.latest)
+        if self.own_node:
+            await self.client.epoch(node=self.own_node)
+        self.membership = _membership(self.epochs.latest)
         request = messages.ListProposalsRequest(messages.ProposalStatus.OPEN, MAX_PAGE_SIZE)
         pages = [await self.ask(request)]
         while pages[-1].next:
@@ -378,7 +369,7 @@ class ConsoleCache:
         statuses = {
             node: status
             for node, status in reported.items()
-            if node == self.own_node or (self.epochs is not None and _matches_epoch(status, self.epochs.latest))
+            if node == self.own_node or _matches_epoch(status, self.epochs.latest)
         }
         if _audit_sizes(statuses) != _audit_sizes(self.statuses) or self.read_error:
             self._is_stale.set()  # The watched node may withhold new entries.

@@ -86,7 +86,7 @@ class Checkup:
     def _config(self) -> ClientConfig:
         """Return the console's configuration with the current voters, which may have changed since it started."""
         config = self._cache.client.config
-        if self._cache.epochs is None or not config.discover_voters:
+        if not config.discover_voters:
             return config
         known = {endpoint.voter_id: endpoint for endpoint in config.endpoints}
         voters = self._cache.epochs.latest.voters

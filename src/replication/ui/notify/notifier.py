@@ -32,6 +32,7 @@ import msgspec
 from replication._util.files import write_private
 from replication._util.times import host_time_ms
 from replication.api.client.async_client import AsyncClient
+from replication.api.client.config import genesis_of
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
@@ -175,8 +176,7 @@ class Notifier:
         """The IDs of the tracked proposals that were archived before their end was reported."""
         self._outage = ""
         # The cluster ID comes from local files, so that incident keys stay the same while no node responds.
-        genesis = client.config.genesis
-        self._cluster = (genesis.cluster if genesis else sha256(client.config.ca_certificate).hexdigest())[:12]
+        self._cluster = genesis_of(client.config).cluster[:12]
         self._last_healthy_at = time.monotonic()
         """The monotonic time, in seconds, at which the cluster last had a quorum."""
         if state.exists():
@@ -384,7 +384,7 @@ class Notifier:
             with suppress(ReplicationError):
                 proposal = await self._client.get_proposal(notification.proposal.id)
                 if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
-                    if proposal.action != GOVERNANCE or self._client.config.genesis is None:
+                    if proposal.action != GOVERNANCE:
                         return Notification(notification.event, proposal)
                     await self._client.epoch()
                     return Notification(notification.event, proposal, epochs=self._client.epoch_chain())

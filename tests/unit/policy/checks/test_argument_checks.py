@@ -60,6 +60,8 @@ def test_paths_credentials_in_any_spelling_need_review() -> None:
         "~/.s*/*",
         "**/.env*",
         "~/.{cache,kube}/config",
+        "~/.s{r..t}h/id_rsa",
+        "/proc/{1..9999}/environ",
         "/etc/sh[a]dow",
         "~/\uff0essh/config",
         "~/.bashrc",

@@ -128,6 +128,33 @@ def test_issue_certificate_with_invalid_name_raises(ca: PemPair, name: str) -> N
         issue(*ca, CLUSTER, Role.NODE, name)
 
 
+@pytest.mark.parametrize("agent", ["", "crew/", "crew/..", "crew/*"])
+def test_issue_certificate_with_invalid_agent_raises(ca: PemPair, agent: str) -> None:
+    with pytest.raises(CertificateMalformedError, match="an agent must be"):
+        issue(*ca, CLUSTER, Role.ENFORCER, "gateway", agents=("crew", agent))
+
+
+def signing_request(key: Any) -> x509.CertificateSigningRequest:
+    algorithm = None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
+    return x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, algorithm)
+
+
+@pytest.mark.parametrize(
+    "key", [ec.generate_private_key(ec.SECP384R1()), ed25519.Ed25519PrivateKey.generate()], ids=["P-384", "Ed25519"]
+)
+def test_csr_public_key_with_another_kind_of_key_raises(key: Any) -> None:
+    with pytest.raises(CertificateMalformedError, match="its own ECDSA P-256 key"):
+        pki.csr_public_key(signing_request(key).public_bytes(serialization.Encoding.PEM))
+
+
+def test_csr_public_key_with_invalid_signature_raises() -> None:
+    """Without the signature, a requester could get a certificate for the key of an attacker else."""
+    der = signing_request(ec.generate_private_key(ec.SECP256R1())).public_bytes(serialization.Encoding.DER)
+    forged = x509.load_der_x509_csr(der[:-1] + bytes([der[-1] ^ 1]))
+    with pytest.raises(CertificateMalformedError, match="its own ECDSA P-256 key"):
+        pki.csr_public_key(forged.public_bytes(serialization.Encoding.PEM))
+
+
 @pytest.mark.parametrize("cluster_id", ["", "00" * 31, CLUSTER.upper()])
 def test_issue_certificate_with_invalid_cluster_id_raises(ca: PemPair, cluster_id: Any) -> None:
     with pytest.raises(CertificateMalformedError, match="64 hex digits"):
@@ -485,8 +512,10 @@ def test_check_certificate_rejects_client_certificate_that_allows_server_authent
         check(forge(ca, names=names), ca)
 
 
-def self_signed(constraints: x509.BasicConstraints | None, *, signs: bool, signer: Any = None) -> bytes:
-    key = ec.generate_private_key(ec.SECP256R1())
+def self_signed(
+    constraints: x509.BasicConstraints | None, *, signs: bool, signer: Any = None, key: Any = None
+) -> bytes:
+    key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "ca")])
     builder = (
         x509.CertificateBuilder()
@@ -501,6 +530,12 @@ def self_signed(constraints: x509.BasicConstraints | None, *, signs: bool, signe
     if constraints is not None:
         builder = builder.add_extension(constraints, critical=True)
     return builder.sign(signer or key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def test_create_intermediate_under_root_with_path_length_zero_raises(ca: PemPair) -> None:
+    root = self_signed(x509.BasicConstraints(ca=True, path_length=0), signs=True, key=pki.load_key(ca[1]))
+    with pytest.raises(CertificateMalformedError, match="cannot sign an intermediate"):
+        pki.create_intermediate(root, ca[1], "issuer")
 
 
 def test_check_ca_with_invalid_constraints_or_signature_raises() -> None:

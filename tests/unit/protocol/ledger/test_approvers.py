@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Any
 
+import nacl.bindings
 import pytest
 from msgspec.structs import replace
 from tests.support.protocol.approvers import Phone, enrolled, sample_approver_ledger
+from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import Forgery, LedgerBuilder, real_key
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
@@ -23,7 +26,7 @@ from replication.protocol.ledger import quotas
 from replication.protocol.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.protocol.ledger.results import TAKES_EFFECT
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed
+from replication.protocol.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed, Vote
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export
 
@@ -244,6 +247,38 @@ def test_device_change_cannot_be_replayed_or_remove_last_device(builder: LedgerB
         assert submit(builder, refused) == "DEVICE_REFUSED"
 
 
+def test_device_addition_with_label_in_use_is_rejected(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    namesake = Phone(anna.cluster, "anna", key=lambda _: real_key("another key"))
+    assert submit(builder, anna.adds(namesake, device_sequence(builder))) == "DEVICE_REFUSED"
+
+
+class MixedOrderKey:
+    """An Ed25519 key plus the point of order 2. Half of its signatures verify, although it is not of prime order."""
+
+    def __init__(self, name: str) -> None:
+        seed = sha256(name.encode()).digest()
+        order_two = (2**255 - 20).to_bytes(32, "little")
+        self.public_key = nacl.bindings.crypto_core_ed25519_add(real_key(name).public_key, order_two)
+        self._secret = seed + self.public_key
+
+    def sign(self, message: bytes) -> bytes:
+        return nacl.bindings.crypto_sign(message, self._secret)[:64]
+
+
+def test_device_with_mixed_order_key_is_rejected_by_ledger_and_verifier(monkeypatch: pytest.MonkeyPatch) -> None:
+    builder = LedgerBuilder(key=real_key)
+    anna = enrolled(builder, "anna")
+    candidates = (Phone(anna.cluster, "anna", label=f"d{number}", key=MixedOrderKey) for number in range(64))
+    addition = anna.adds(next(phone for phone in candidates if phone.claim.verifies()), device_sequence(builder))
+    with pytest.raises(CommandError, match="prime order"):
+        submit(builder, addition)
+    monkeypatch.setattr("replication.protocol.ledger.devices.validate_public_key", lambda _key: None)
+    assert submit(builder, addition) == ""
+    with pytest.raises(VerificationError, match="prime order"):
+        verify_export(builder.export(), builder.genesis)
+
+
 @pytest.mark.parametrize(
     ("limit", "kind"),
     [(MAX_DEVICES - 1, "devices"), (MAX_ADDITIONS, "additions"), (MAX_TRUST_DOMAINS, "trust domains")],
@@ -305,6 +340,21 @@ def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(Store, "write", write_and_start)
     sample_approver_ledger()
+
+
+def test_verify_export_after_checkpoint_counts_archived_approvals_and_votes() -> None:
+    builder = LedgerBuilder(rules=ClusterRules(approval=rules_requiring_approvers(2)), key=real_key)
+    anna, bob = (enrolled(builder, name) for name in ("anna", "bob"))
+    waiting, decided = builder.proposal("terminate"), builder.proposal("escalate", "agent-8")
+    # The checkpoint keeps these ballots for the open proposal, and with them the votes on the decided one.
+    votes = Vote(decided.digest, "approve"), Vote(waiting.digest, "approve")
+    builder.block(builder.batch(waiting, decided), *(builder.ballot(voter, *votes) for voter in builder.epoch.ids))
+    submit(builder, anna.approval(waiting.digest))
+    assert [result(builder, proposal.digest) for proposal in (waiting, decided)] == ["open", "approved"]
+    archive_all(builder)
+    submit(builder, bob.approval(waiting.digest))
+    assert result(builder, waiting.digest) == "approved"
+    assert verify_export(builder.export(), builder.genesis).open == 0
 
 
 def test_verifier_rejects_approvals_forged_with_all_voter_keys() -> None:

@@ -73,6 +73,8 @@ def test_approved_claim_counts_before_its_block_is_stored() -> None:
     submit(builder, first := call(builder, FIRST))
     builder.block(*builder.votes(first, approve="m1 m2 m3"))
     assert claim_error(replace(builder.store.state, history=EmptyHistory()), SECOND.within("enforcer"))
+    builder.block()  # From now on, only the stored history knows the claim.
+    assert not claim_error(replace(builder.store.state, history=EmptyHistory()), SECOND.within("enforcer"))
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from itertools import combinations_with_replacement
 from pathlib import Path
@@ -151,6 +152,14 @@ def test_excerpt_that_no_verdict_signs_is_rejected_by_ledger_and_verifier(
     builder.block(batch)
     with pytest.raises(VerificationError):
         verify_export(builder.export(), builder.genesis)
+
+
+def test_disclosure_that_both_contains_and_withholds_excerpts_is_malformed() -> None:
+    disclosure = Disclosure(Raw(b"{}"), "0" * 32, (Excerpt(explanation("text"), "0" * 32),))
+    line = encode(json.loads(disclosure.line) | json.loads(disclosure.without_excerpts().line))
+    with pytest.raises(MalformedError, match="both contain and withhold"):
+        decode(line, Disclosure)
+    assert attachment_digest(line) == ""
 
 
 def test_attachment_with_withheld_or_changed_excerpts_does_not_match_its_digest() -> None:

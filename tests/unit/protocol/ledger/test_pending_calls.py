@@ -13,6 +13,7 @@ from tests.support.protocol.ledger_builder import Forgery, LedgerBuilder
 from tests.support.protocol.tampered_calls import TAMPERINGS
 
 from replication._util.codec import decode, encode
+from replication._util.errors import MalformedError
 from replication.cli.common.permit_views import audit_report
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
@@ -22,9 +23,10 @@ from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission, validate
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.calls import MAX_CALLS_PER_BATCH, find_call
+from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.results import TAKES_EFFECT
 from replication.protocol.schema.epochs import Replace
-from replication.protocol.schema.permits import PermitRequest, VerdictValue, withdrawal_hash
+from replication.protocol.schema.permits import PermitRequest, VerdictValue, proposed_request, withdrawal_hash
 from replication.protocol.schema.records import Entry, Proposal, Tally, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.certificate import DecisionCertificate
@@ -111,6 +113,25 @@ def test_pending_call_with_verdicts_of_replaced_voters_is_rejected(builder: Ledg
         builder.block(builder.batch(proposal))
 
 
+def test_proposed_request_without_call_or_with_unreadable_evidence_raises(builder: LedgerBuilder) -> None:
+    request = builder.request()
+    proposal = builder.pending_call(request)
+    evidence = encode(request.evidence)
+    assert proposed_request(proposal, evidence, request.cluster).digest == request.digest
+    with pytest.raises(MalformedError):
+        proposed_request(replace(proposal, call=None), evidence, request.cluster)
+    for unreadable in b"{}", evidence[:-1], encode({**request.evidence, "call_id": 1}):
+        with pytest.raises(MalformedError):
+            proposed_request(proposal, unreadable, request.cluster)
+
+
+def test_verdict_proof_with_path_that_does_not_fit_its_batch_does_not_verify(builder: LedgerBuilder) -> None:
+    proof = builder.reviewed(builder.request()).verdicts["m1"]
+    proofs = proof, replace(proof, index=1), replace(proof, size=2), replace(proof, path=("ab" * 32,))
+    key = builder.keys["m1"].public_key
+    assert [each.verifies(builder.genesis.cluster, key) for each in proofs] == [True, False, False, False]
+
+
 def test_pending_call_verifies_after_its_evidence_is_erased(builder: LedgerBuilder) -> None:
     request = builder.request(arguments=Raw(b'{"iban":"DE00-SECRET"}'), context=Raw(b'{"user":"SECRET-USER"}'))
     permit = builder.approved_permit(request)
@@ -149,6 +170,11 @@ def test_request_id_of_a_call_cannot_be_taken_by_another_proposal(builder: Ledge
     builder.block(builder.batch(builder.proposal("escalate", request_id=request.digest)))
     assert find_call(builder.store.state, request.digest) is None
     opened(builder, request)
+
+
+def test_request_id_of_a_call_stays_available_to_other_proposals(builder: LedgerBuilder) -> None:
+    call = opened(builder, builder.request())
+    assert reason(builder, builder.batch(builder.proposal(by=call.proposer, request_id=call.request_id))) == ""
 
 
 def test_call_is_accepted_only_within_the_voting_window_after_its_request(builder: LedgerBuilder) -> None:
@@ -238,6 +264,19 @@ def test_blocking_hold_closes_a_call_that_its_own_block_proposes_and_approves(bu
     assert last_tally(builder)[1].cause == TallyCause.BLOCKED
 
 
+def withdraw_as_hold_is_approved(builder: LedgerBuilder) -> Execution:
+    """Withdraw a call in the block in which a voting window closes and approves a quarantine of its agent."""
+    hold = builder.proposal(window_ms=WINDOW_MS)
+    builder.block(builder.batch(hold), *builder.votes(hold, approve="m1 m2", reject="m3"))
+    builder.block(after_ms=WINDOW_MS // 2)
+    return builder.block(builder.withdrawal(opened(builder, builder.request())), after_ms=WINDOW_MS // 2)
+
+
+def test_withdrawal_after_blocking_hold_in_the_same_block_has_no_effect(builder: LedgerBuilder) -> None:
+    [[outcome]] = withdraw_as_hold_is_approved(builder).outcomes.values()
+    assert (outcome.reason, last_tally(builder)[1].cause) == ("PROPOSAL_NOT_OPEN", TallyCause.BLOCKED)
+
+
 def test_restriction_leaves_calls_pending(builder: LedgerBuilder) -> None:
     submit(builder)
     builder.decide("restrict")
@@ -325,6 +364,7 @@ ILLEGAL_HISTORIES: dict[str, Callable[[LedgerBuilder], object]] = {
     "enforcer full": lambda builder: [submit(builder, f"a{number}") for number in range(4)],
     "cluster full": lambda builder: [submit(builder, enforcer=f"e{number}") for number in range(6)],
     "closed by proposer": closed,
+    "withdrawn after a hold": withdraw_as_hold_is_approved,
     "wrong key": lambda builder: builder.block(builder.withdrawal(opened(builder, builder.request()), "guess")),
 }
 
@@ -349,6 +389,14 @@ def test_verify_export_rejects_call_that_stays_pending_after_its_end(builder: Le
     forgery = Forgery.of(builder)
     forgery.blocks[-1][1].pop()
     with pytest.raises(VerificationError):
+        verify_export(forgery.lines(), builder.genesis)
+
+
+def test_verify_export_rejects_call_that_is_withdrawn_twice(builder: LedgerBuilder) -> None:
+    builder.block(builder.withdrawal(opened(builder, builder.request())))
+    forgery = Forgery.of(builder)
+    forgery.blocks[-1][1].append(last_tally(builder)[0])
+    with pytest.raises(VerificationError, match="does not refer to a pending call"):
         verify_export(forgery.lines(), builder.genesis)
 
 

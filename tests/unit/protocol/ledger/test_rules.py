@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from fractions import Fraction
 from itertools import count
@@ -17,14 +18,14 @@ from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import encode
 from replication.consensus import ConsensusConfig, ConsensusProtocol
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.errors import VerificationError
+from replication.errors import InvariantError, VerificationError
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.admission import count_fitting
 from replication.protocol.ledger.execution import select
 from replication.protocol.ledger.governance import MAX_OPEN_CHANGES
 from replication.protocol.ledger.validate import MAX_RECEIPTS
 from replication.protocol.ordering.application import Body
-from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
+from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -39,6 +40,7 @@ from replication.protocol.schema.epochs import (
 from replication.protocol.schema.records import (
     MAX_ITEMS,
     Ballot,
+    Batch,
     Equivocation,
     NewView,
     Proposal,
@@ -635,6 +637,23 @@ def test_invalid_governance_change_is_rejected(change: Any) -> None:
     ]
 
 
+def test_rejoin_in_block_that_already_ends_the_epoch_is_deferred() -> None:
+    builder = LedgerBuilder()
+    assert reasons(builder, builder.rejoin("m1"), builder.rejoin("m2")) == ["", "EPOCH_ENDED"]
+    assert builder.epoch.number == 1
+    assert reasons(builder, builder.rejoin("m2")) == [""]
+    verify_independently(builder)
+
+
+def test_commit_of_block_executed_on_an_earlier_state_raises() -> None:
+    builder = LedgerBuilder()
+    stale = builder.application.execute(builder.now_ms + 1, [])
+    builder.decide()
+    with pytest.raises(InvariantError):
+        builder.application.commit(stale)
+    assert builder.application.state.proposals == 1
+
+
 def test_rejoin_is_rate_limited_per_voter() -> None:
     builder = LedgerBuilder()
     assert reasons(builder, builder.rejoin("m1", "01" * 32)) == [""]
@@ -826,6 +845,47 @@ def test_ledger_refuses_to_admit_malformed_command(raw: Any) -> None:
     builder = LedgerBuilder()
     with pytest.raises(CommandError):
         builder.application.admit(raw(builder))
+
+
+def _batch_with_understated_length(builder: LedgerBuilder) -> SignedBatch:
+    batch = builder.batch(builder.proposal())
+    record = batch.statement.record
+    statement = builder.sign("m1", Batch, root=record.root, size=record.size, length=record.length - 1)
+    return replace_struct(batch, statement=statement)
+
+
+def _equivocation_with_invented_vote(builder: LedgerBuilder) -> Equivocation:
+    honest = builder.ballot("m2", Vote("ab" * 32, "approve")).inclusion_proof(0)
+    return Equivocation("m2", honest, replace_struct(honest, item=Vote("ab" * 32, "reject")))
+
+
+def _equivocation_with_vote_signed_as_batch(builder: LedgerBuilder) -> Equivocation:
+    first, second = (builder.ballot("m2", Vote("ab" * 32, value)) for value in ("approve", "reject"))
+    batch = builder.sign("m2", Batch, root=second.statement.record.root, size=1, length=1)
+    return Equivocation("m2", first.inclusion_proof(0), replace_struct(second.inclusion_proof(0), signed=batch))
+
+
+INVALID_CONTENTS: dict[str, tuple[Callable[[LedgerBuilder], Body], str]] = {
+    "oversize command": (
+        lambda builder: builder.batch(builder.proposal("governance", "", evidence={"a": "x" * MAX_COMMAND_BYTES})),
+        "the command has",
+    ),
+    "understated batch length": (_batch_with_understated_length, "signed length"),
+    "unknown outcome": (lambda builder: builder.receipt("m1", builder.proposal(), "done"), "outcome must be"),
+    "invalid action": (lambda builder: builder.batch(builder.proposal("Shut Down")), "action must be"),
+    "permit for every agent": (lambda builder: builder.batch(builder.proposal("permit", "*")), "a single agent"),
+    "invented vote": (_equivocation_with_invented_vote, "not in the signed ballot"),
+    "vote signed as a batch": (_equivocation_with_vote_signed_as_batch, "not in the signed ballot"),
+}
+
+
+@pytest.mark.parametrize(("command", "problem"), INVALID_CONTENTS.values(), ids=INVALID_CONTENTS)
+def test_admit_with_valid_signatures_and_invalid_content_raises(
+    command: Callable[[LedgerBuilder], Body], problem: str
+) -> None:
+    builder = LedgerBuilder()
+    with pytest.raises(CommandError, match=problem):
+        builder.application.admit(encode(command(builder)))
 
 
 # Command selection.

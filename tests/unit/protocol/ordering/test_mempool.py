@@ -10,9 +10,9 @@ from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.block_builder import fit_into_block
-from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_PENDING_PER_VOTER
+from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_DEFERRED_PER_VOTER, MAX_PENDING_PER_VOTER
 from replication.protocol.ordering.mempool import Mempool
-from replication.protocol.schema.records import Vote
+from replication.protocol.schema.records import Equivocation, Prepare, Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -54,6 +54,17 @@ def test_mempool_defers_vote_until_its_proposal_arrives() -> None:
     assert pool.commands() == [batch, early]
 
 
+def test_mempool_above_quota_of_deferred_votes_keeps_own_ballots() -> None:
+    """The node resends its own ballots from the mempool, so an evicted vote would be lost."""
+    builder = LedgerBuilder()
+    pool = Mempool()
+    ballots = [ballot(builder, number) for number in range(MAX_DEFERRED_PER_VOTER // 256 + 1)]
+    for command in ballots:
+        pool.add(command, 0, own=True)
+        pool.defer([command])
+    assert len(pool) == len(ballots)
+
+
 def test_mempool_runs_one_censorship_timer_per_author() -> None:
     """Otherwise a voter could report more overdue commands than fit, and cast suspicion on a correct coordinator."""
     builder = LedgerBuilder()
@@ -68,6 +79,15 @@ def test_mempool_runs_one_censorship_timer_per_author() -> None:
     pool.make_room(late)
     assert pool.add(late, 3)
     assert first in pool.commands(), "a command with a timer is not evicted"
+
+
+def test_equivocation_proof_has_the_epoch_of_its_statements() -> None:
+    builder = LedgerBuilder()
+    builder.block(builder.rejoin("m4"))
+    prepares = [builder.sign("m2", Prepare, view=0, height=2, block=byte * 32) for byte in ("ab", "cd")]
+    votes = [builder.ballot("m2", Vote("ab" * 32, value)).inclusion_proof(0) for value in ("approve", "reject")]
+    for first, second in (prepares, votes):
+        assert read_command(encode(Equivocation("m2", first, second))).epoch == 1
 
 
 def test_mempool_limits_candidates_for_next_block() -> None:

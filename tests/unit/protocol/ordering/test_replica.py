@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace as replace_fields
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -19,10 +20,13 @@ from acp_harness.simulation.scenario import EpochChange
 from acp_harness.simulation.world import run
 from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
-from replication.errors import PeerError
+from replication.errors import InvariantError, PeerError
+from replication.protocol.errors import BlockRefusedError, ProofError
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AHEAD_MS
 from replication.protocol.ordering.block_builder import fit_into_block
+from replication.protocol.ordering.limits import LARGEST_MESSAGE_BYTES
 from replication.protocol.ordering.messages import (
+    UNSIGNED_BYTES,
     Agenda,
     BlockRequest,
     CommandOffer,
@@ -33,8 +37,11 @@ from replication.protocol.ordering.messages import (
     Proposed,
     TimeoutCertificate,
     TimeoutMessage,
+    is_worth_parsing,
     read_message,
 )
+from replication.protocol.ordering.replica import Replica, Restored
+from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Remove
 from replication.protocol.schema.records import (
     NO_EVIDENCE,
@@ -91,9 +98,22 @@ class Forger:
 
     def block(self, **changes: Any) -> Block:
         """Return a valid next block, with `changes` applied to its header."""
-        command = self.world.core(1).application.admit(encode(self.batch(LEADER, "r9")))
-        good = self.replica._new_block((command,), self.replica.head.time_ms + 5)
+        good = self.block_of(self.batch(LEADER, "r9"))
         return Block(replace(good.header, **changes), good.text)
+
+    def block_of(self, *bodies: Any) -> Block:
+        """Return a next block with these commands, whose header matches the result of executing them."""
+        commands = tuple(self.world.core(1).application.admit(encode(body)) for body in bodies)
+        block: Block = self.replica._new_block(commands, self.replica.head.time_ms + 5)
+        return block
+
+    def deliver(self, sender: str, message: Message) -> None:
+        """Pass a message to the follower's replica."""
+        self.replica.receive(sender, message, self.world.host(1).local_ms())
+
+    def new_view(self, view: int, justification: TimeoutCertificate) -> NewViewMessage:
+        record = NewView(self.cluster, 0, view, justification.digest)
+        return NewViewMessage(self.sign(self.epoch.ids[view % self.epoch.n], record), justification)
 
     def proposed(self, block: Block, signer: str = LEADER, **changes: Any) -> Proposed:
         record = Propose(self.cluster, 0, changes.get("view", 0), block.height, block.hash)
@@ -122,6 +142,13 @@ def _lock(forger: Forger, view: int = 0, count: int = 3) -> TimeoutMessage:
     return forger.report(lock=Lock(view, block.hash), proof=proof)
 
 
+def _lock_with_other_proof(forger: Forger, **changes: Any) -> TimeoutMessage:
+    """Return a TIMEOUT whose prepare certificate is valid, but differs from the reported lock by `changes`."""
+    report = _lock(forger)
+    assert report.lock is not None
+    return replace(report, lock=forger.certificate(replace(report.lock.record, **changes)))
+
+
 FAR: dict[str, Any] = {"height": 9}
 INVALID_MESSAGES: dict[str, Callable[[Forger], Message]] = {
     "block from a follower": lambda f: f.proposed(f.block(), OTHER),
@@ -148,6 +175,12 @@ INVALID_MESSAGES: dict[str, Callable[[Forger], Message]] = {
     "TIMEOUT with unproven lock": lambda f: f.report(lock=Lock(0, "ab" * 32)),
     "TIMEOUT with lock below quorum": lambda f: _lock(f, count=2),
     "TIMEOUT with lock from later view": lambda f: _lock(f, view=3),
+    "TIMEOUT with proof for another block": lambda f: _lock_with_other_proof(f, block="ab" * 32),
+    "TIMEOUT with proof for another view": lambda f: _lock_with_other_proof(f, view=1),
+    "TIMEOUT with proof for another height": lambda f: _lock_with_other_proof(f, **FAR),
+    "timeout certificate with TIMEOUT of an earlier view": lambda f: replace(
+        f.timeout_certificate(), timeouts=(*f.timeout_certificate(2, view=1).timeouts, f.report(OTHER).timeout)
+    ),
     "timeout certificate below quorum": lambda f: f.timeout_certificate(2),
     "timeout certificate with duplicate signer": lambda f: replace(
         f.timeout_certificate(), timeouts=f.timeout_certificate(2).timeouts + f.timeout_certificate(1).timeouts
@@ -207,6 +240,194 @@ def test_replica_accepts_hand_built_messages_without_defects(world: SmallWorld) 
     assert core.replica.hard_state.prepare is not None
     core.receive(OTHER, forger.timeout_certificate(), now_ms)
     assert core.replica.view == 1
+
+
+def _block_with_text(forger: Forger, text: bytes) -> Block:
+    return Block(forger.block(commands=sha256(text).hexdigest()).header, Raw(text))
+
+
+INVALID_BODIES: dict[str, Callable[[Forger], Block]] = {
+    "no list": lambda f: _block_with_text(f, b"{}"),
+    "too many commands": lambda f: f.block_of(*(f.batch(who, who) for who in (LEADER, OTHER, "m3"))),
+    "command without effect": lambda f: f.block_of(f.batch(LEADER, "r9"), f.batch(LEADER, "r9")),
+    "view that has not begun": lambda f: f.block_of(f.new_view(4, f.timeout_certificate(view=3)).statement),
+}
+
+
+@pytest.mark.parametrize("forge", INVALID_BODIES.values(), ids=INVALID_BODIES)
+def test_replica_refuses_block_with_invalid_body_and_suspects_the_coordinator(
+    world: SmallWorld, forge: Callable[[Forger], Block], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.protocol.ordering.limits.MAX_BLOCK_COMMANDS", 2)
+    forger = Forger(world)
+    before = forger.replica.hard_state
+    with pytest.raises(BlockRefusedError):
+        forger.deliver(LEADER, forger.proposed(forge(forger)))
+    assert forger.replica.hard_state == before
+    assert forger.replica.suspicion_reason
+
+
+def test_replica_rejects_message_that_claims_to_come_from_itself(world: SmallWorld) -> None:
+    """A second process with the same key must not count as a peer, for example among the f + 1 after a restart."""
+    with pytest.raises(PeerError):
+        Forger(world).deliver(FOLLOWER, LastSigned())
+
+
+def test_replica_on_connection_to_itself_sends_nothing(world: SmallWorld) -> None:
+    replica = world.core(1).replica
+    replica.peer_connected(FOLLOWER, world.host(1).local_ms())
+    assert replica.take_output().send == []
+
+
+def test_replica_rejects_new_view_for_the_first_view(world: SmallWorld) -> None:
+    forger = Forger(world)
+    with pytest.raises(PeerError):
+        forger.deliver(LEADER, forger.new_view(0, forger.timeout_certificate()))
+    assert forger.replica.view == 0
+
+
+def test_fetched_block_with_certificate_of_another_block_is_not_committed(world: SmallWorld) -> None:
+    forger = Forger(world)
+    block = forger.block()
+    now_ms = world.host(1).local_ms()
+    other = forger.certificate(Commit(forger.block_of(forger.batch(OTHER, "r8")).header, 0))
+    with pytest.raises(PeerError):
+        forger.replica.receive_committed(OTHER, block, other, now_ms)
+    assert forger.replica.height == block.height - 1
+    forger.replica.receive_committed(OTHER, block, forger.certificate(Commit(block.header, 0)), now_ms)
+    assert forger.replica.height == block.height
+
+
+def test_certified_block_with_another_local_result_stops_the_replica(world: SmallWorld) -> None:
+    """A quorum disagrees with this node, so the node must not serve its own result."""
+    forger = Forger(world)
+    block = forger.block(state="ab" * 32)
+    with pytest.raises(InvariantError):
+        forger.replica.receive_committed(OTHER, block, forger.certificate(Commit(block.header, 0)), 0)
+    assert forger.replica.height == world.core(1).application.state.height == block.height - 1
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+def test_unexpected_exception_during_commit_stops_the_replica(
+    world: SmallWorld, monkeypatch: pytest.MonkeyPatch, *, is_deferred: bool
+) -> None:
+    """The state may be partly updated, so the replica must not drop the message and continue."""
+    forger = Forger(world)
+    core = world.core(1)
+    block = forger.block()
+    now_ms = world.host(1).local_ms()
+    forger.deliver(LEADER, forger.proposed(block))
+    certificate = forger.certificate(Commit(block.header, 0))
+    monkeypatch.setattr(core.application, "commit", lambda _: 1 // 0)
+    if is_deferred:
+        forger.replica._view.deferred = LEADER, replace(forger.proposed(block, view=4), parent=certificate)
+    with pytest.raises(InvariantError):
+        core.ready(now_ms) if is_deferred else core.receive_bytes(LEADER, encode(certificate), now_ms)
+
+
+def test_block_that_overtakes_the_commit_of_its_parent_is_handled_at_once(world: SmallWorld) -> None:
+    forger = Forger(world)
+    now_ms = world.host(1).local_ms()
+    parent = forger.block()
+    forger.deliver(LEADER, forger.proposed(parent))
+    assert forger.replica.next_tick_ms(now_ms) > now_ms
+    child = forger.proposed(forger.block(height=parent.height + 1, parent=parent.hash))
+    forger.deliver(LEADER, replace(child, parent=forger.certificate(Commit(parent.header, 0))))
+    assert forger.replica.next_tick_ms(now_ms) == now_ms
+
+
+def test_replica_with_too_many_block_bodies_evicts_the_oldest_that_is_not_locked(
+    world: SmallWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The locked block may be committed elsewhere, and this replica may have its only copy."""
+    monkeypatch.setattr("replication.protocol.ordering.limits.MAX_BODIES", 3)
+    forger = Forger(world)
+    blocks = list[Block]()
+    for view in (0, 4, 8, 12):
+        first: Any = forger.batch(LEADER, "r9")
+        if view:
+            timeouts = tuple(forger.report(who, view - 1).timeout for who in (LEADER, OTHER, "m3"))
+            opening = forger.new_view(view, TimeoutCertificate(timeouts, forger.replica.certificate))
+            forger.deliver(LEADER, opening)
+            first = opening.statement
+        blocks.append(block := forger.block_of(first))
+        forger.deliver(LEADER, forger.proposed(block, view=view))
+        if not view:
+            forger.deliver(LEADER, forger.certificate(Prepare(forger.cluster, 0, 0, block.height, block.hash)))
+    forger.replica.take_output()
+    for peer, block in zip((LEADER, OTHER, OTHER, "m3"), blocks, strict=True):
+        forger.deliver(peer, BlockRequest(block.hash))
+    assert [send.message for send in forger.replica.take_output().send] == [blocks[0], *blocks[2:]]
+
+
+@pytest.mark.parametrize("is_in_new_view", [False, True])
+def test_timeout_certificate_whose_proof_ends_the_epoch_changes_no_view(
+    world: SmallWorld, *, is_in_new_view: bool
+) -> None:
+    """The TIMEOUTs belong to the old epoch, and the new epoch starts at view 0."""
+    forger = Forger(world)
+    block = forger.block_of(forger.sign("m3", Rejoin(forger.cluster, 0, "cd" * 32)))
+    forger.deliver(LEADER, forger.proposed(block))
+    timeouts = (forger.sign(who, Timeout(forger.cluster, 0, 1, block.height)) for who in (LEADER, OTHER, "m3"))
+    justification = TimeoutCertificate(tuple(timeouts), forger.certificate(Commit(block.header, 0)))
+    forger.deliver(OTHER, forger.new_view(2, justification) if is_in_new_view else justification)
+    assert (forger.replica.epoch.number, forger.replica.view) == (1, 0)
+
+
+def test_new_view_of_a_view_that_has_already_failed_does_not_open_the_next_view(world: SmallWorld) -> None:
+    """The floor of view 2 does not protect a block that was locked in view 2, so view 3 must not use it."""
+    forger = Forger(world)
+    for who in (LEADER, "m3"):
+        forger.deliver(who, forger.report(who, view=2))
+    forger.deliver(OTHER, forger.new_view(2, forger.timeout_certificate(view=1)))
+    assert forger.replica.view == 3
+    opening = forger.new_view(3, forger.timeout_certificate(view=2))
+    proposed = forger.proposed(forger.block_of(opening.statement), "m3", view=3)
+    forger.deliver("m3", proposed)
+    assert not forger.replica.is_busy
+    forger.deliver("m3", opening)
+    forger.deliver("m3", proposed)
+    assert forger.replica.is_busy
+
+
+def test_restarted_coordinator_without_its_block_proposes_no_other_at_that_position(world: SmallWorld) -> None:
+    forger = Forger(world)
+    core = world.core(0)
+    now_ms = world.host(0).local_ms()
+    position = Propose(forger.cluster, 0, 0, core.replica.height + 1, "ab" * 32)
+    state = replace(core.replica.hard_state, propose=forger.sign(LEADER, position))
+    restored = Restored(core.replica.head, core.replica.certificate, state)
+    replica = Replica(LEADER, forger.cluster, world.keys[LEADER], core.application, restored)
+    replica.start(now_ms)
+    for peer in (FOLLOWER, OTHER):
+        replica.receive(peer, LastSigned(), now_ms)
+    replica.submit(core.application.admit(encode(forger.batch(LEADER, "r9"))), now_ms)
+    for passed_ms in range(0, 500, 50):
+        replica.tick(now_ms + passed_ms)
+    assert replica.can_propose
+    assert replica.hard_state == state
+
+
+def test_replica_with_hard_state_of_a_later_epoch_does_not_restore_its_view(world: SmallWorld) -> None:
+    """The log was rolled back, and the views of the later epoch say nothing about the epoch of the log."""
+    forger = Forger(world)
+    core = world.core(1)
+    state = SafetyState(1, timeout=TimeoutMessage(forger.sign(FOLLOWER, Timeout(forger.cluster, 1, 5, 0))))
+    restored = Restored(core.replica.head, core.replica.certificate, state)
+    replica = Replica(FOLLOWER, forger.cluster, world.keys[FOLLOWER], core.application, restored)
+    replica.start(world.host(1).local_ms())
+    assert replica.view == 0
+
+
+def test_equivocation_proof_that_does_not_fit_into_the_mempool_is_dropped_silently(
+    world: SmallWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error would otherwise abort the handling of the message, which may come from a correct peer."""
+    monkeypatch.setattr("replication.protocol.ordering.mempool.MAX_PENDING_PER_VOTER", 0)
+    forger = Forger(world)
+    for byte in ("ab", "cd"):
+        forger.deliver(OTHER, forger.sign(OTHER, Prepare(forger.cluster, 0, 0, forger.replica.height + 1, byte * 32)))
+    assert (forger.replica.pending_count, forger.replica.take_output().send) == (0, [])
 
 
 def test_replica_accepts_future_block_with_minimal_timestamp_increase(world: SmallWorld) -> None:
@@ -743,3 +964,19 @@ def test_replica_parses_large_block_only_if_it_requested_that_block(world: Small
     forger.replica._wanted = forger.certificate(Prepare(forger.cluster, 0, 0, block.height, block.hash))
     with pytest.raises(MalformedError, match="attachments"):
         core.receive_bytes(OTHER, padded, now_ms)
+
+
+@pytest.mark.parametrize(
+    ("size", "end", "error"),
+    [
+        (LARGEST_MESSAGE_BYTES, b'","header":{},"type":"block"}', MalformedError),
+        (UNSIGNED_BYTES, b'","type":"block"}', MalformedError),
+        (UNSIGNED_BYTES, b'","type":"offer"}', ProofError),
+    ],
+    ids=["above every limit", "block without header", "offer without statement"],
+)
+def test_large_message_without_authentication_is_rejected_unparsed(
+    world: SmallWorld, size: int, end: bytes, error: type[Exception]
+) -> None:
+    with pytest.raises(error):
+        is_worth_parsing(b'{"a":"' + b"x" * size + end, world.core(1).replica.epoch, "ab" * 32)

@@ -57,6 +57,7 @@ def test_conversation_id_of_unfit_name_is_valid_stable_and_distinct(name: str) -
     assert known not in (name, conversation_id(name + " "))
 
 
-def test_read_request_with_secret_in_conversation_is_malformed() -> None:
-    with pytest.raises(MalformedError):
-        read_request(request_for("ab" * 32, 1, conversation=TOKEN).line)
+@pytest.mark.parametrize("field", ["conversation", "confirmed_by"])
+def test_read_request_with_secret_in_conversation_or_user_is_malformed(field: str) -> None:
+    with pytest.raises(MalformedError, match="must not contain a secret"):
+        read_request(request_for("ab" * 32, 1, **{field: TOKEN}).line)

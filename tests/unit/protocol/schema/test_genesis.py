@@ -30,6 +30,9 @@ from replication.protocol.schema.epochs import (
     prove_possession,
 )
 from replication.protocol.schema.genesis import GenesisDocument, build_genesis, parse_genesis
+from replication.protocol.schema.recovery import CarriedHold, Predecessor, number_holds
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.status_list import MAX_BUCKET_ITEMS, Approver, EnrolledDevice, StatusList
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 
@@ -125,6 +128,11 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
         "rules.approval", _approval({"g": ["x"]}, {"g": 1}), "only 0 of its members are voters"
     ),
     "more approvals than the group has": ("rules.approval", _approval({"g": ["n1"]}, {"g": 2}), "from 1 to 1"),
+    "a group that needs the proposer, who does not count": (
+        "rules.approval",
+        _approval({"g": ["n0", "n1", "n2", "n3"]}, {"g": 4}) | {"proposer_counts": False},
+        "needs every voter to approve",
+    ),
     "a default that is written out": ("executors", [], "canonical|reformatted"),
     "an empty name": ("name", "", "printable"),
     "first obsolete format": ("type", "genesis", "release 0.3.0 or earlier"),
@@ -146,6 +154,51 @@ def test_genesis_file_with_noncanonical_layout_or_missing_file_is_rejected(tmp_p
             parse_genesis(other)
     with pytest.raises(GenesisError, match="nothing cannot be read"):
         load_genesis(tmp_path / "nothing")
+
+
+def test_cluster_rules_with_non_boolean_allow_vote_change_raises() -> None:
+    text: Any = "false"
+    with pytest.raises(ValueError, match="allow_vote_change"):
+        ClusterRules(allow_vote_change=text)
+
+
+def successor(*holds: CarriedHold, approvers: tuple[Approver, ...] = ()) -> GenesisDocument:
+    root = StatusList.of((*number_holds(holds), *approvers)).root
+    return founders(predecessor=Predecessor(NONCE, 1, NONCE, 1, NONCE, root, holds, approvers))
+
+
+def test_hold_origin_names_the_former_id_of_each_carried_hold() -> None:
+    carried = CarriedHold("quarantine", "a", "prop-0017"), CarriedHold("terminate", "b", "prop-0042")
+    document = parse_genesis(build_genesis(successor(*carried))).document
+    before, review, first, second, after = map(document.hold_origin, range(5))
+    assert before == after == founders().hold_origin(1) == ""
+    assert "review" in review
+    assert "prop-0017" in first
+    assert "prop-0042" in second
+
+
+ANNA = Approver("anna", (EnrolledDevice(key("anna").public_key, "phone", ()),), 0, 0)
+RESTRICTIONS = [
+    CarriedHold("restrict", "a", f"prop-{number:04}", Restriction(deny=(f"tool_{number}",)))
+    for number in range(MAX_BUCKET_ITEMS // 2 + 1)
+]
+
+
+@pytest.mark.parametrize(
+    ("holds", "approvers", "problem"),
+    [
+        ([CarriedHold("release", "a", "prop-0001")], (), "invalid action or target"),
+        ([CarriedHold("quarantine", "a/..", "prop-0001")], (), "invalid action or target"),
+        ([CarriedHold("restrict", "a", "prop-0001")], (), "without tool patterns"),
+        ([], (ANNA, ANNA), "listed twice"),
+        (RESTRICTIONS, (), "too many holds"),
+    ],
+)
+def test_parse_genesis_with_invalid_predecessor_raises_genesis_error(
+    holds: list[CarriedHold], approvers: tuple[Approver, ...], problem: str
+) -> None:
+    with pytest.raises(GenesisError, match=problem):
+        parse_genesis(encode_pretty(successor(*holds, approvers=approvers)))
 
 
 def test_voter_with_small_order_key_is_rejected() -> None:

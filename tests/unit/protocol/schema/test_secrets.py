@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from base64 import b64encode
 from hashlib import sha256
 from typing import Any
 
@@ -16,6 +17,7 @@ from msgspec import Raw
 from tests.support.enforcer.permits import request_for
 from tests.support.protocol.sample_secrets import BODY, KEY, SECRETS, TOKEN, shows_secret
 
+from agent_consensus.formats import tags
 from agent_consensus.values import encode_arguments
 from replication._util.errors import MalformedError
 from replication._util.logs import LineFormatter
@@ -99,6 +101,28 @@ def test_find_secrets_recognizes_keys_in_common_formats_and_spellings() -> None:
             for line_break in ("\n", "\r\n", "\\n", "\\\\n", "\n    ", " ", ""):
                 text = pem.replace("\n", line_break)
                 assert [found.value for found in find_secrets(f"a {text} b")] == [text]
+
+
+@pytest.mark.parametrize(
+    ("label", "data", "is_key"),
+    [
+        pytest.param("PGP PRIVATE KEY BLOCK", b"\x94" + bytes(47), True, id="PGP, one-byte length"),
+        pytest.param("PGP PRIVATE KEY BLOCK", b"\x95" + bytes(47), True, id="PGP, two-byte length"),
+        pytest.param("PGP PRIVATE KEY BLOCK", b"\xc5" + bytes(47), True, id="PGP, current format"),
+        pytest.param("PGP PRIVATE KEY BLOCK", b"rm -rf build; " * 4, False, id="PGP, no packet"),
+        pytest.param("EC PRIVATE KEY", b"\x30\x25\x02\x01\x01\x04\x20" + bytes(32), True, id="DER"),
+        pytest.param("EC PRIVATE KEY", b"\x30\x25\x02\x01\x01\x04\x20" + bytes(31), False, id="DER, cut off"),
+    ],
+)
+def test_find_secrets_in_pem_block_requires_the_structure_of_a_key(label: str, data: bytes, is_key: bool) -> None:
+    text = f"-----BEGIN {label}-----\n{b64encode(data).decode()}\n-----END {label}-----"
+    assert [found.value for found in find_secrets(text)] == [text] * is_key
+
+
+def test_mask_json_with_secret_in_place_of_base64_masks_it() -> None:
+    """A lenient base64 decoder accepts this text, and finds no secret in the bytes that it returns."""
+    masked = mask_json(json.dumps({tags.BYTES: f"{TOKEN}="}, separators=(",", ":")).encode(), [])
+    assert json.loads(masked) == {tags.BYTES: f"{MASK}="}
 
 
 @pytest.mark.parametrize(

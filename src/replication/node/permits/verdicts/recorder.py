@@ -165,6 +165,7 @@ class Recorder:
         self._files = files
         self._problems = problems
         self._thread = ThreadPoolExecutor(1, "recorder")
+        self._writes: set[asyncio.Future[None]] = set()
         self._backlog = Counter[tuple[str, ...]]()
         """The size of the waiting calls of each enforcement point and each account."""
         self._warnings = LimitedLog(_log, WARNING_INTERVAL_SECONDS)
@@ -182,6 +183,7 @@ class Recorder:
         self._backlog += charge
         self._requests += _memory_of(request)
         writing = asyncio.get_running_loop().run_in_executor(self._thread, self._write, request, transcript)
+        self._writes.add(writing)
         writing.add_done_callback(partial(self._on_written, request, charge))
 
     def _write(self, request: PermitRequest, transcript: Transcript | None) -> None:
@@ -189,12 +191,15 @@ class Recorder:
         self._files.close_excess(self._memory_bytes // 2 // ENTRY_BYTES)
 
     async def close(self) -> None:
-        """Wait until the queued calls are written."""
-        await asyncio.to_thread(self._thread.shutdown)
+        """Wait until the queued calls are written, or counted as not recorded."""
+        while self._writes:
+            await asyncio.wait(self._writes)
+        self._thread.shutdown()
 
     def _on_written(
         self, request: PermitRequest, charge: Counter[tuple[str, ...]], writing: asyncio.Future[None]
     ) -> None:
+        self._writes.remove(writing)
         self._backlog -= charge
         self._requests -= _memory_of(request)
         if (error := writing.exception()) is not None:

@@ -99,7 +99,7 @@ def routes(console: Console) -> list[Route]:
 async def _page(console: Console, request: Request) -> Response:
     cache = console.cache
     voters = [cache.own_node] if cache.own_node else list(cache.statuses)
-    max_faulty = 0 if cache.own_node or cache.epochs is None else cache.epochs.latest.max_faulty
+    max_faulty = 0 if cache.own_node else cache.epochs.latest.max_faulty
     reports: dict[str, Sequence[LimitUsage]] = {}
 
     async def read(voter: str) -> None:
