@@ -148,7 +148,7 @@ def test_csr_public_key_with_another_kind_of_key_raises(key: Any) -> None:
 
 
 def test_csr_public_key_with_invalid_signature_raises() -> None:
-    """Without the signature, a requester could get a certificate for the key of an attacker else."""
+    """Without the signature, a requester could get a certificate for another party's key."""
     der = signing_request(ec.generate_private_key(ec.SECP256R1())).public_bytes(serialization.Encoding.DER)
     forged = x509.load_der_x509_csr(der[:-1] + bytes([der[-1] ^ 1]))
     with pytest.raises(CertificateMalformedError, match="its own ECDSA P-256 key"):
