@@ -58,8 +58,7 @@ def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch
         voters=VOTERS,
         health=assess(VOTERS, statuses()),
         start=asyncio.create_task,
-        epochs=None,
-        client=SimpleNamespace(config=None),
+        client=SimpleNamespace(config=SimpleNamespace(discover_voters=False)),
     )
 
     async def poll() -> checkup.CheckupReport | None:
