@@ -17,6 +17,7 @@ import sys
 import tarfile
 import threading
 import time
+from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,6 +28,9 @@ NOTABLE_LINE: Final = re.compile(
 
 FAILED_RUN: Final = re.compile(r"^The files of this run remain in (.*)$", re.M)
 """The line with which tests/support/environment.py names the directory of a failed run."""
+
+MAKE_VARIABLES: Final = os.environ.get("MAKEFLAGS", "").partition("-- ")[2]
+"""The variables on make's command line. The suites inherit no option, because `-i` would hide their failures."""
 
 
 class Lane(NamedTuple):
@@ -51,9 +55,8 @@ def tested_state() -> str | None:
         )
     except (OSError, subprocess.CalledProcessError):
         return None
-    # A run with `PYTEST_FLAGS='-k name'` must not count for a complete one. MAKEFLAGS ends with make's own variables.
-    variables = os.environ.get("MAKEFLAGS", "").partition("-- ")[2]
-    settings = " ".join(filter(None, (variables, os.environ.get("PYTEST_FLAGS"))))
+    # A run with `PYTEST_FLAGS='-k name'` must not count for a complete one.
+    settings = " ".join(filter(None, (MAKE_VARIABLES, os.environ.get("PYTEST_FLAGS"))))
     return None if changes else f"commit {commit}" + (f", with {settings}" if settings else "")
 
 
@@ -72,11 +75,9 @@ class Tier:
         self.is_interrupted = False
         self._directory = directory
         self._processes: list[subprocess.Popen[bytes]] = []
-        stamp = directory / "state"
-        if not (resume and stamp.exists() and stamp.read_text("utf-8") == self.state):
+        if not resume:
             shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(parents=True, exist_ok=True)
-        stamp.write_text(self.state or "", "utf-8")
+        (directory / "passed").mkdir(parents=True, exist_ok=True)
 
     def run_stage(self, lanes: list[Lane]) -> None:
         """Run the lanes at the same time. Only the first lane shows its output at once, so that lines do not mix."""
@@ -96,11 +97,14 @@ class Tier:
 
     def _run_lane(self, lane: Lane, is_shown: bool) -> None:
         for suite in lane.suites:
-            passed = self._directory / f"{suite}.passed"
-            if passed.exists():
-                self.results[suite] = passed.read_text("utf-8").replace("\n", ", in an earlier run\n", 1)
+            if self.state and self._record(suite).exists():
+                self.results[suite] = self._record(suite).read_text("utf-8").replace("\n", ", in an earlier run\n", 1)
             elif not self.is_interrupted:
                 self._run_suite(suite, lane.niceness, is_shown)
+
+    def _record(self, suite: str) -> Path:
+        """Return the file that has a suite's summary if the suite has passed on this commit with these settings."""
+        return self._directory / "passed" / f"{suite}-{sha256(str(self.state).encode()).hexdigest()[:16]}"
 
     def _run_suite(self, suite: str, niceness: int, is_shown: bool) -> None:
         started = time.monotonic()
@@ -118,7 +122,7 @@ class Tier:
         if tested_state() != self.state:
             self.state = None  # The files have changed meanwhile, so the results belong to no commit.
         if outcome == "passed" and self.state:
-            (self._directory / f"{suite}.passed").write_text(self.results[suite], "utf-8")
+            self._record(suite).write_text(self.results[suite], "utf-8")
 
     def _make(self, suite: str, niceness: int, is_shown: bool) -> int:
         if is_shown:
@@ -127,7 +131,8 @@ class Tier:
         # The output goes to a file, because a process that a failed test leaves behind would keep a pipe open.
         with log.open("wb") as writer, log.open("rb") as reader:
             command = [*["nice", f"-n{niceness}"] * bool(niceness), "make", suite]
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer)
+            environment = os.environ | {"MAKEFLAGS": f"-- {MAKE_VARIABLES}"}
+            process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer)
             self._processes.append(process)
             while True:
                 code = process.poll()
@@ -144,7 +149,7 @@ class Tier:
     def _save_failed_run(self, suite: str, directory: Path) -> None:
         """Save the report and the logs, but none of the keys and databases beside them."""
         with tarfile.open(self._directory / f"{suite}-{directory.name}.tar.gz", "w:gz") as archive:
-            for file in (*directory.glob("report.xml"), *directory.rglob("*.log")):
+            for file in (*directory.glob("report.xml"), *directory.rglob("*.log*")):
                 if file.is_file() and os.access(file, os.R_OK):
                     archive.add(file, file.relative_to(directory))
 

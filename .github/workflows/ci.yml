@@ -29,7 +29,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
       # Each failed suite leaves an archive with pytest's JUnit report and the logs of its nodes.
-      - if: failure()
+      - if: failure() || cancelled()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6
         with:
           name: reports-${{ github.run_attempt }}

@@ -71,7 +71,6 @@ def test_check_runs_the_quick_tests_and_all_end_to_end_tests_without_root() -> N
     assert "portable" in suites("check")
     for directory in ("unit", "smoke", "integration", "e2e", "docs", "deploy", "harness"):
         assert selects("portable", directory, {tier_of(directory, ())})
-    assert [file.name for file in (ROOT / "tests/e2e").glob("*.py") if "mark.slow" in file.read_text()] == []
 
 
 def test_help_lists_ten_targets_and_the_contributing_guide_lists_the_others() -> None:
@@ -83,14 +82,30 @@ def test_help_lists_ten_targets_and_the_contributing_guide_lists_the_others() ->
     assert {target for target in targets - {*shown} if not re.search(f"`(make )?{target}`", guide)} == internal
 
 
-def test_workers_use_the_hypothesis_seed_that_the_header_shows(tmp_path: Path) -> None:
+def run_probe(tmp_path: Path, directory: str, source: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run a test module in a directory of its own, below a copy of tests/conftest.py."""
     shutil.copy(ROOT / "tests/conftest.py", tmp_path)
-    probe = tmp_path / "test_probe.py"
-    probe.write_text("def test_seed(pytestconfig): assert False, f'used {pytestconfig.option.hypothesis_seed}'")
-    command = [sys.executable, "-m", "pytest", "-n1", "-c", "pyproject.toml", "--confcutdir", str(tmp_path)]
-    command += ["--basetemp", str(tmp_path / "run"), str(probe)]
+    (tmp_path / directory).mkdir()
+    (tmp_path / directory / "test_probe.py").write_text(source)
+    command = [sys.executable, "-m", "pytest", *options, "-c", "pyproject.toml", "--confcutdir", str(tmp_path)]
+    command += ["--basetemp", str(tmp_path / "run"), str(tmp_path / directory)]
     environment = {name: value for name, value in os.environ.items() if name != "TESTS_SEED"}
-    output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False).stdout
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("directory", "marker", "result"),
+    [("unit", "slow", "1 passed"), ("e2e", "slow", "cannot have"), ("unit", "check", "cannot have")],
+)
+def test_marker_moves_a_test_only_as_the_rule_allows(tmp_path: Path, directory: str, marker: str, result: str) -> None:
+    source = f"import pytest\n@pytest.mark.{marker}\ndef test_nothing(): pass"
+    run = run_probe(tmp_path, directory, source, "-n1", "-m", "check")
+    assert (result in run.stdout, run.returncode == 0) == (True, result == "1 passed"), run.stdout
+
+
+def test_workers_use_the_hypothesis_seed_that_the_header_shows(tmp_path: Path) -> None:
+    source = "def test_seed(pytestconfig): assert False, f'used {pytestconfig.option.hypothesis_seed}'"
+    output = run_probe(tmp_path, "unit", source, "-n1").stdout
     assert re.search(r"--hypothesis-seed=(\d+)\).*used \1\b", output, re.S), output
 
 
@@ -109,6 +124,7 @@ edit:
 endless:
 	@echo $@ >>../ran; test -e ../fix || exec sleep 300
 """
+TIER = shlex.join([sys.executable, str(ROOT / ".ci/tier.py")])
 COMMIT = "git add .; git -c user.name=Test -c user.email=test@example.com commit -q --allow-empty -m Change"
 
 
@@ -152,7 +168,7 @@ def project(tmp_path: Path) -> Project:
 def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(project: Project, stages: list[str]) -> None:
     project.shell("mkdir -p ../run/node-1; cd ../run; touch report.xml node-1/node.log node-1/signing.pem")
 
-    code, summary = project.run(*stages)
+    code, summary = project.run(*stages, MAKEFLAGS="i")  # As under `make -i`, which ignores errors.
 
     assert code == 1
     outcomes = dict(re.findall(r"^(\w+) +(\w+) in \d+ s", summary, re.M))
@@ -167,6 +183,7 @@ def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(proje
     ("change", "options", "variables", "is_repeated"),
     [
         (":", ["--resume"], {}, False),
+        (f"touch new.py; {TIER} tier --resume good; rm new.py", ["--resume"], {}, False),
         (":", [], {}, True),
         (COMMIT, ["--resume"], {}, True),
         ("echo >>Makefile", ["--resume"], {}, True),
@@ -175,6 +192,7 @@ def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(proje
         (":", ["--resume"], {"PYTEST_FLAGS": "-k name"}, True),
         (":", ["--resume"], {"MAKEFLAGS": " -- OTHER_PYTHONS=3.12"}, True),
     ],
+    ids=["same", "after another run", "no resume", "commit", "edit", "new file", "no git", "flags", "variable"],
 )
 def test_tier_skips_only_a_suite_that_fully_passed_on_the_same_commit(
     project: Project, change: str, options: list[str], variables: dict[str, str], is_repeated: bool
