@@ -29,6 +29,9 @@ NOTABLE_LINE: Final = re.compile(
 FAILED_RUN: Final = re.compile(r"^The files of this run remain in (.*)$", re.M)
 """The line with which tests/support/environment.py names the directory of a failed run."""
 
+SELECTING: Final = re.compile(r"PYTEST_FLAGS|(FUZZ|SIMULATION)_\w+")
+"""The environment variables that change which cases a suite runs."""
+
 MAKE_VARIABLES: Final = os.environ.get("MAKEFLAGS", "").partition("-- ")[2]
 """The variables on make's command line. The suites inherit no option, because `-i` would hide their failures."""
 
@@ -56,7 +59,8 @@ def tested_state() -> str | None:
     except (OSError, subprocess.CalledProcessError):
         return None
     # A run with `PYTEST_FLAGS='-k name'` must not count for a complete one.
-    settings = " ".join(filter(None, (MAKE_VARIABLES, os.environ.get("PYTEST_FLAGS"))))
+    exported = [f"{name}={value}" for name, value in sorted(os.environ.items()) if value and SELECTING.fullmatch(name)]
+    settings = " ".join(filter(None, (MAKE_VARIABLES, *exported)))
     return None if changes else f"commit {commit}" + (f", with {settings}" if settings else "")
 
 
@@ -131,7 +135,7 @@ class Tier:
         # The output goes to a file, because a process that a failed test leaves behind would keep a pipe open.
         with log.open("wb") as writer, log.open("rb") as reader:
             command = [*["nice", f"-n{niceness}"] * bool(niceness), "make", suite]
-            environment = os.environ | {"MAKEFLAGS": f"-- {MAKE_VARIABLES}"}
+            environment = os.environ | {"MAKEFLAGS": f"--no-print-directory -- {MAKE_VARIABLES}"}
             process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer)
             self._processes.append(process)
             while True:

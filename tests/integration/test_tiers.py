@@ -98,7 +98,8 @@ def run_probe(tmp_path: Path, directory: str, source: str, *options: str) -> sub
     [("unit", "slow", "1 passed"), ("e2e", "slow", "cannot have"), ("unit", "check", "cannot have")],
 )
 def test_marker_moves_a_test_only_as_the_rule_allows(tmp_path: Path, directory: str, marker: str, result: str) -> None:
-    source = f"import pytest\n@pytest.mark.{marker}\ndef test_nothing(): pass"
+    case = f"pytest.param(1, marks=pytest.mark.{marker})"
+    source = f"import pytest\n@pytest.mark.parametrize('n', [{case}])\ndef test_nothing(n): pass"
     run = run_probe(tmp_path, directory, source, "-n1", "-m", "check")
     assert (result in run.stdout, run.returncode == 0) == (True, result == "1 passed"), run.stdout
 
@@ -190,9 +191,10 @@ def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(proje
         ("touch new.py", ["--resume"], {}, True),
         ("rm -rf .git", ["--resume"], {}, True),
         (":", ["--resume"], {"PYTEST_FLAGS": "-k name"}, True),
+        (":", ["--resume"], {"FUZZ_EXECUTIONS": "1"}, True),
         (":", ["--resume"], {"MAKEFLAGS": " -- OTHER_PYTHONS=3.12"}, True),
     ],
-    ids=["same", "after another run", "no resume", "commit", "edit", "new file", "no git", "flags", "variable"],
+    ids=["same", "after another run", "no resume", "commit", "edit", "new file", "no git", "flags", "fuzz", "variable"],
 )
 def test_tier_skips_only_a_suite_that_fully_passed_on_the_same_commit(
     project: Project, change: str, options: list[str], variables: dict[str, str], is_repeated: bool
