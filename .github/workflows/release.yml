@@ -1,5 +1,6 @@
-# A tag builds the release. No file leaves the runner unless the owner has set the repository variable PUBLISH_RELEASES
-# to `true`. This workflow has never run on GitHub, so signing and publishing are untested. See ../releasing.md.
+# A tag builds the release. Its files stay on the runner unless the owner has set the repository variable
+# PUBLISH_RELEASES to `true`. This workflow has never run on GitHub, so signing and publishing are untested.
+# See ../releasing.md.
 name: Release
 
 on:

@@ -49,6 +49,14 @@ def test_release_workflow_without_the_owners_opt_in_uploads_and_writes_nothing()
     assert all(job["permissions"] == {"contents": "read"} for job in workflow["jobs"].values())
 
 
+def test_ci_workflow_after_a_failure_uploads_the_reports() -> None:
+    """The action would skip the directory, whose name starts with a dot, without `include-hidden-files`."""
+    upload = yaml.safe_load((WORKFLOWS / "ci.yml").read_text())["jobs"]["ci"]["steps"][-1]
+    assert upload["uses"].startswith("actions/upload-artifact@")
+    assert "failure()" in upload["if"]
+    assert (upload["with"]["path"], upload["with"]["include-hidden-files"]) == (".reports/", True)
+
+
 def test_workflows_pin_every_action_to_a_commit() -> None:
     actions = [action for file in WORKFLOWS.iterdir() for action in re.findall(r"uses: (\w\S+)", file.read_text())]
     assert actions
