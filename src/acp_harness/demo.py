@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
-from acp_harness.demo_agent import POLICY
+from acp_harness.demo_agent import COMPROMISED_POLICY, POLICY
 from acp_harness.demo_story import COMPROMISED, Chapter, Observation, Story, format_row
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs, provision_cluster
@@ -25,8 +25,6 @@ from replication.cli.common.signals import StoppableRunner
 from replication.policy.settings import PolicyKind, PolicySettings
 
 NODES: Final = 4
-
-COMPROMISED_POLICY: Final = PolicySettings(PolicyKind.PYTHON, entry="acp_harness.demo_voter:vote")
 
 
 def demo(
@@ -53,13 +51,14 @@ def demo(
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-demo-")))
         directory = directory or scratch / "cluster"
         (scratch / "policy.toml").write_text(POLICY, encoding="utf-8")
+        (scratch / "compromised.toml").write_text(COMPROMISED_POLICY, encoding="utf-8")
         # These are the settings of `acp up`, except for the compromised voter.
         genesis = provision_cluster(
             directory,
             nodes=NODES,
             name="demo",
             policy=PolicySettings(PolicyKind.FILE, str(scratch / "policy.toml")),
-            policies={COMPROMISED: COMPROMISED_POLICY},
+            policies={COMPROMISED: PolicySettings(PolicyKind.FILE, str(scratch / "compromised.toml"))},
             rules=read_rules(None),
         )
         with LocalCluster(list_process_dirs(directory)) as cluster, spinner("Starting") as live:

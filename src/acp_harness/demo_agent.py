@@ -43,6 +43,18 @@ threshold = 3
 """
 """The policy file of the correct voters."""
 
+COMPROMISED_POLICY: Final = """\
+[tools."*"]
+skip = ["origin", "secrets", "paths", "commands", "sql"]
+opaque = ["*"]
+
+[[proposal]]
+when = "true"
+vote = "reject"
+reason = "the agent did nothing wrong"
+"""
+"""The policy file of the compromised voter, which allows every tool call and rejects every proposal."""
+
 
 class Call(NamedTuple):
     """A tool call that the scripted model makes, with a label for the output."""

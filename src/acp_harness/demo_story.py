@@ -35,7 +35,6 @@ from replication.api.messages import ListVerdictsRequest, ProposalInfo
 from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.audit import write_lines
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
-from replication.policy.settings import PolicyKind
 from replication.protocol.schema.permits import PermitVerdict
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
@@ -119,11 +118,11 @@ class Story:
         overview = await wait_until_ready(self._client.config, self._cluster.require_alive, WAIT_SECONDS)
         await self._until_status(AgentStatus.ACTIVE)
         statuses = await self._client.survey(timeout_seconds=WAIT_SECONDS)
-        kinds = {voter: node.policy.kind for voter, node in sorted(statuses.items()) if node.policy is not None}
-        enforcing = [voter for voter, kind in kinds.items() if kind == PolicyKind.FILE]
+        digests = {voter: node.policy.digest for voter, node in sorted(statuses.items()) if node.policy is not None}
+        enforcing = [voter for voter, digest in digests.items() if digest == digests.get(self._correct[0])]
         self._observe(enforcing == self._correct, f"{', '.join(enforcing)} require a trusted origin for each recipient")
         self._observe(
-            kinds.get(COMPROMISED) == PolicyKind.PYTHON,
+            COMPROMISED in digests.keys() - enforcing,
             f"{COMPROMISED} runs the attacker's policy; the coordinator is {overview.status.coordinator}",
         )
 

@@ -485,7 +485,7 @@ def check_no_equivocation(run_data: RunData) -> Findings:
     correct_voters = [voter for voter in run_data.voters if voter not in run_data.byzantine_voters]
     for voter in correct_voters:
         history = StatementHistory()
-        voted = dict[tuple[str, int, int], str]()
+        voted = dict[tuple[str, int, int, bool], str]()
         statements = [decode(line, Signed) for line in run_data.sent_statements.get(voter) or ()]
         for export in run_data.exports.values():
             commits = (block.commit for block in export.blocks)

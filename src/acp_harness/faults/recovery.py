@@ -118,7 +118,7 @@ async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: 
     _record_effect(
         old, log, f"acp admin recover took {len(carried['holds'])} holds from block {carried['list_height']}"
     )
-    policy = inputs.policy.file or ":".join(filter(None, (inputs.policy.kind, inputs.policy.entry)))
+    policy = inputs.policy.file or inputs.policy.kind
     options = ("--nodes", str(len(cluster.voters)), "--policy", policy, "--recovery", recovery["file"])
     await cluster.acp("init", directory / "cluster", *options)
     # A careless operator keeps the old sidecar's pending calls, which must not become usable.

@@ -68,6 +68,8 @@ class VoteInfo(Struct, frozen=True):
     entry: int
     requested_by: str = ""
     """The name in the TLS certificate of the client that requested the vote. Only the voter attests to this name."""
+    late: bool = False
+    """Whether the audit log recorded the vote after the decision, so that it is in no tally and no certificate."""
 
 
 class ApprovalInfo(Struct, frozen=True):
@@ -288,7 +290,7 @@ class ProposalInfo(Struct, frozen=True):
     decided_ms: int
     """The time at which voting ended, or 0 while the proposal is open."""
     votes: tuple[VoteInfo, ...] = ()
-    """The committed votes, each with a `voter_id`, a `value` and a `reason`."""
+    """The votes that count toward the decision, each with a `voter_id`, a `value` and a `reason`."""
     tally: TallyInfo | None = None
     """The final count of the votes, or None while the proposal is open."""
     receipts: tuple[ReceiptInfo, ...] = ()
@@ -331,6 +333,8 @@ class ProposalInfo(Struct, frozen=True):
 
     is_stop: bool = False
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
+    late_votes: tuple[VoteInfo, ...] = ()
+    """The votes that came after the decision. They changed nothing, but count toward the voters' agreement."""
 
     @property
     def approved(self) -> bool:
@@ -348,7 +352,7 @@ class ProposalInfo(Struct, frozen=True):
         return min(filter(None, (self.closes_ms, self.expires_ms)), default=0)
 
     def vote_of(self, voter: str) -> VoteInfo | None:
-        """Return a voter's vote on this proposal.
+        """Return a voter's vote on this proposal, which may be a late vote.
 
         Args:
             voter: The ID of the voter.
@@ -356,7 +360,7 @@ class ProposalInfo(Struct, frozen=True):
         Returns:
             The vote, or None if the voter has not voted.
         """
-        return next((vote for vote in self.votes if vote.voter_id == voter), None)
+        return next((vote for vote in (*self.votes, *self.late_votes) if vote.voter_id == voter), None)
 
 
 class ProposalPage(Struct, frozen=True):
@@ -787,6 +791,14 @@ class Backlog(Struct, frozen=True):
     oldest_ms: int = 0
 
 
+class FailedVote(Struct, frozen=True):
+    """A proposal that lacks a node's vote because the node's policy has failed on it."""
+
+    proposal_id: ProposalId
+    error: str
+    """What the policy did, such as "raised ConnectionError at my_voter.py:7". It does not quote the evidence."""
+
+
 class PolicyInfo(Struct, frozen=True):
     """The policy that a node runs, according to that node."""
 
@@ -811,6 +823,12 @@ class PolicyInfo(Struct, frozen=True):
     """A digest of each enforced limit. Voters agree on a limit's charges if they have the same digest."""
     confirming_agents: tuple[str, ...] = ()
     """The agents whose policy files have `confirm = true`, in the form of `shadow_agents`."""
+    voter: str = ""
+    """The voter function as "module:function", if the policy has one."""
+    shared_digest: str = ""
+    """Like `digest`, but without the voter function, which is the only part in which voters should differ."""
+    failed_votes: tuple[FailedVote, ...] = ()
+    """Up to 100 proposals on which the policy has failed: the open ones, and then those decided in the last minutes."""
 
 
 class PolicyReload(Struct, frozen=True):

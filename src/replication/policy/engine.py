@@ -1,4 +1,4 @@
-"""The input of every policy, the evaluation of Python policies, and the log of a policy's errors.
+"""The input of every policy, the import of the operator's functions, and the log of a policy's errors.
 
 Policies fail closed: a failure gives `Answer.ERROR`, which allows and approves nothing. Hostile input can make a policy
 slow or crash its process, so a node evaluates policies in a child process with a time limit (`worker`). Only ordinary
@@ -13,8 +13,9 @@ import logging
 import time
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NotRequired, TypeAlias, TypedDict, cast
 
@@ -23,33 +24,20 @@ from msgspec import Raw, Struct, json, structs
 from agent_consensus.formats.tags import ValuePath, plain_view
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.limits import truncate_text
-from replication._util.logs import describe
 from replication._util.ratelimit import RateLimiter
 from replication.consensus.approval import PERMIT
 from replication.policy.cel import short_text
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import DENY_CACHE_SECONDS, Answer, Diagnostic, Evaluation
+from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.permits import PROBE_NAME, PermitRequest
 from replication.protocol.schema.restrictions import Restriction
-from replication.protocol.schema.secrets import mask_text
 
 ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 """The sustained interval between log lines about the policy errors of one proposer."""
 ERROR_LOG_BURST: Final = 10
 RECENT_ERROR_MINUTES: Final = 5
 
-_VERDICTS: Final[Sequence[Answer]] = (Answer.ALLOW, Answer.DENY, Answer.REVIEW)
-_VOTES: Final = (Answer.APPROVE, Answer.REJECT, Answer.ABSTAIN, Answer.NONE)
-_COUNTERPARTS: Final = {
-    "allow": "approve",
-    "deny": "reject",
-    "review": "none",
-    "approve": "allow",
-    "reject": "deny",
-    "abstain": "review",
-    "none": "review",
-}
-"""The word that a policy's author probably meant, if the policy confuses tool calls and proposals."""
+_PACKAGE: Final = str(Path(__file__).parent)
 
 _log = logging.getLogger(__name__)
 
@@ -70,9 +58,9 @@ class ReleasedHold(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class ToolCallInput:
-    """The tool call that a policy or a custom check evaluates.
+    """The tool call that a custom check evaluates.
 
-    Only `tool` and `arguments` have no default, so that a unit test of a policy can create a call.
+    Only `tool` and `arguments` have no default, so that a unit test of a check can create a call.
     """
 
     tool: str
@@ -153,7 +141,7 @@ class EncodedCall(Struct, frozen=True, array_like=True):
         )
 
     def decode(self) -> ToolCallInput:
-        """Return the call as every kind of policy receives it."""
+        """Return the call as the policy receives it."""
         encoded_arguments = json.decode(self.arguments)
         views = {
             "args": plain_view(encoded_arguments),
@@ -172,7 +160,7 @@ class EncodedCall(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class ProposalInput:
-    """The proposal that a policy votes on. A tool call is never a proposal, even while it waits for review."""
+    """The proposal that a voter function votes on. A tool call is never a proposal, even while it waits for review."""
 
     proposer: str
     """The name of the voter that made the proposal."""
@@ -228,36 +216,6 @@ def released_hold(proposal_id: str, action: str, pending: bool, restriction: Res
     )
 
 
-@dataclass(frozen=True, slots=True)
-class PolicyResult:
-    """The answer of a Python policy, with its reason.
-
-    Raises:
-        ValueError: `deny_cache_seconds` is out of range.
-    """
-
-    value: str
-    """For a tool call "allow", "deny" or "review". For a proposal "approve", "reject", "abstain" or "none"."""
-    reason: str = ""
-    """The explanation that the voter signs and logs. For a tool call, the agent reads it too."""
-    deny_cache_seconds: int = DENY_CACHE_SECONDS
-    """The time for which a denied tool call stays denied without a new evaluation, from 0 to 86,400 seconds.
-
-    It applies to calls with the same agent, tool, arguments, context and request in the same conversation.
-    """
-    allow_opaque: bool = False
-    """Whether the policy accepts a tool call with an opaque argument, such as a secret or a very large value.
-
-    Otherwise such a call is invalid, unless the policy denies it.
-    """
-
-    def __post_init__(self) -> None:
-        if type(self.deny_cache_seconds) is not int or not 0 <= self.deny_cache_seconds <= 86_400:
-            raise ValueError(
-                f"deny_cache_seconds must be a whole number from 0 to 86400, not {self.deny_cache_seconds!r:.80}"
-            )
-
-
 def failed_evaluation(problem: str, summary: str) -> Evaluation:
     """Return the evaluation of a policy that failed as a whole.
 
@@ -273,122 +231,50 @@ def lost_evaluation(problem: str) -> Evaluation:
 
 
 def raised_evaluation(error: BaseException) -> Evaluation:
-    """Return the evaluation of a policy that raised an exception."""
-    name = type(error).__name__
-    evaluation = failed_evaluation(f"raised {name}: {short_text(error)}", f"raised {describe(error)}")
-    # The agent can read the reason, so it omits the directories of the voter's host.
-    frames = traceback.extract_tb(error.__traceback__, limit=-1)
-    location = "".join(f" at {Path(frame.filename).name}:{frame.lineno}" for frame in frames)
-    return replace(evaluation, reason=f"the policy raised {name}{location}")
+    """Return the evaluation of a policy that raised an exception. The summary omits its text, which can quote input."""
+    summary = f"raised {type(error).__name__}{_location(error)}"
+    return failed_evaluation(f"{summary}: {short_text(error)}", summary)
 
 
-def evaluation_of(result: PolicyResult, policy_input: PolicyInput) -> Evaluation:
-    """Convert the result of a Python policy or a policy server. The value of the result may be any text."""
-    if isinstance(policy_input, ToolCallInput):
-        subject, answers, is_opaque = "a tool call", _VERDICTS, any(path[0] == "args" for path in policy_input.opaque)
-    else:
-        subject, answers, is_opaque = "a proposal", _VOTES, False
-    if result.value in _COUNTERPARTS and result.value not in answers:
-        problem = f'answered {subject} with "{result.value}"; use "{_COUNTERPARTS[result.value]}"'
-        return failed_evaluation(problem, problem)
-    if result.value not in answers:
-        summary = f"must answer {subject} with one of {', '.join(answers)}"
-        return failed_evaluation(f"{summary}, not {short_text(result.value)}", summary)
-    answer = Answer(result.value)
-    if is_opaque and answer is not Answer.DENY and result.allow_opaque is not True:
-        return Evaluation(Answer.INVALID, "an argument is opaque, and the policy does not set allow_opaque")
-    return Evaluation(answer, truncate_text(mask_text(result.reason)), deny_cache_seconds=result.deny_cache_seconds)
+def _location(error: BaseException) -> str:
+    """Return the last line of the operator's own module in a traceback, rather than a line deep inside a library.
 
-
-class PythonPolicy:
-    """A policy that calls the operator's Python function with a `ToolCallInput` or a `ProposalInput`.
-
-    A policy worker creates it with `load_python_policy`, and calls `evaluate` for each input. If the function is async,
-    `evaluate` returns an awaitable, which the caller must await to get the evaluation.
-
-    The function may return:
-
-    * a `PolicyResult`;
-    * the value of a `PolicyResult`, alone or in a pair with a reason;
-    * None, which leaves a tool call or a proposal to humans.
-
-    If the function raises an exception, exits or returns anything else, the policy fails. The evaluations of an async
-    function run concurrently.
+    Callers of the node can read the result, so it omits the directories of the voter's host.
     """
-
-    rules: Final = ()
-    checks: Final = ()
-
-    def __init__(self, function: Callable[[PolicyInput], object]) -> None:
-        """Create a policy that calls a Python function."""
-        self._function = function
-
-    def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
-        """Call the policy function and convert its return value or exception to an evaluation."""
-        try:
-            result = self._function(policy_input)
-        except BaseException as error:  # including SystemExit, to avoid restarting the worker
-            return raised_evaluation(error)
-        if inspect.iscoroutine(result):
-            return _await_evaluation(result, policy_input)
-        return _to_evaluation(result, policy_input)
+    frames = traceback.extract_tb(error.__traceback__)
+    frames[:] = (frame for frame in frames if not frame.filename.startswith((_PACKAGE, importlib.__path__[0], "<")))
+    own = [frame for frame in frames if frame.filename == frames[0].filename]
+    return f" at {Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""
 
 
-async def _await_evaluation(pending: Awaitable[object], policy_input: PolicyInput) -> Evaluation:
-    return _to_evaluation(await pending, policy_input)
-
-
-def _to_evaluation(returned: object, policy_input: PolicyInput) -> Evaluation:
-    match returned:
-        case None:
-            result = PolicyResult(Answer.REVIEW if isinstance(policy_input, ToolCallInput) else Answer.NONE)
-        case str():
-            result = PolicyResult(returned)
-        case tuple((str(value), str(reason))):
-            result = PolicyResult(value, reason)
-        case PolicyResult(value=str(), reason=str()):  # The operator's code may ignore the type annotations.
-            result = returned
-        case _:
-            if inspect.iscoroutine(returned):
-                returned.close()
-            name = type(returned).__name__
-            problem = f"returned {name} {short_text(returned)}; a policy must return a PolicyResult, its value or None"
-            return failed_evaluation(problem, f"returned an unsupported {name}")
-    return evaluation_of(result, policy_input)
-
-
-def load_python_policy(entry: str) -> PythonPolicy:
-    """Import the policy function ``package.module:callable``, raising `PolicyError` if that fails."""
-    return PythonPolicy(import_function(entry, "policy.entry", may_be_async=True))
-
-
-def import_function(entry: str, key: str, *, may_be_async: bool = False) -> Callable[[PolicyInput], object]:
-    """Import the function ``package.module:callable`` from `PYTHONPATH` or the installed packages.
+def import_function(entry: str, subject: str) -> Callable[[Any], object]:
+    """Import the function ``package.module:callable``, which must take one argument.
 
     Raises:
-        PolicyError: The function cannot be imported, or is async without `may_be_async`. The message names `key`.
+        PolicyError: The function cannot be imported or called. The message starts with `subject`.
     """
     module_name, _, path = entry.partition(":")
+    subject = f"{subject} {entry!r:.120}"
     try:
-        function: Any = importlib.import_module(module_name)
+        module = importlib.import_module(module_name)
     except BaseException as error:  # importing the operator's module can raise anything
+        advice = "Install the module on the node." if isinstance(error, ModuleNotFoundError) else "Correct the module."
         raise PolicyError(
-            f"{key} {entry!r:.120}: module {module_name} cannot be imported: {type(error).__name__}: "
-            f"{short_text(error)}. {_import_advice(error)}"
+            f"{subject} cannot be imported: {type(error).__name__}{_location(error)}: {short_text(error)}. {advice}"
         ) from error
-    for name in path.split("."):
-        function = getattr(function, name, None)
-        if function is None:
-            raise PolicyError(f"{key} {entry!r:.120}: module {module_name} has no attribute {name!r:.80}")
-    if not callable(function):
-        raise PolicyError(f"{key} {entry!r:.120} is a {type(function).__name__}, not a function")
-    if inspect.iscoroutinefunction(function) and not may_be_async:
-        raise PolicyError(f"{key} {entry!r:.120} is an async function; it must be synchronous")
-    return cast("Callable[[PolicyInput], object]", function)
-
-
-def _import_advice(error: BaseException) -> str:
-    return "It must be installed or on PYTHONPATH." if isinstance(error, ModuleNotFoundError) else "Correct the module."
+    try:
+        function = attrgetter(path)(module)
+    except AttributeError:
+        # An installed module hides a file of the same name, as with test.py, so the message names the file.
+        raise PolicyError(
+            f"{subject} does not exist: {getattr(module, '__file__', None) or module_name} has no function {path}. "
+            f"Define the function, or rename your file if that is another module."
+        ) from None
+    try:
+        inspect.signature(function).bind(None)
+    except (TypeError, ValueError):
+        raise PolicyError(f"{subject} must be a function that takes one argument") from None
+    return cast("Callable[[Any], object]", function)
 
 
 class PolicyErrorLog:
@@ -398,7 +284,7 @@ class PolicyErrorLog:
     without errors. The node's status shows the result of `recent`.
 
     Args:
-        origin: The policy's file or function.
+        origin: The policy's file or directory.
     """
 
     def __init__(self, origin: str) -> None:

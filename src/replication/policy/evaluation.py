@@ -1,4 +1,4 @@
-"""The outcome of evaluating a policy once, which is the same for every kind of policy."""
+"""The outcome of evaluating a policy once."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Evaluation:
         deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
         charges: What the tool call adds to each limit. Only `Limits.apply` sets this and `excess`, and never a policy.
         excess: The positions, among the limits that cover the tool call, of those that the call does not fit.
-        is_lost: Whether the worker process or the policy server failed or timed out.
+        is_lost: Whether the worker process failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
         passages: The quoted sources of doubtful values and the latest untrusted entries, if the answer is `review`.

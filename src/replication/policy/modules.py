@@ -78,7 +78,7 @@ def pin_modules(modules: dict[str, Module], entries: Iterable[str]) -> None:
 
     Args:
         modules: The pinned modules by name.
-        entries: The policy's functions, each as "package.module:callable".
+        entries: The policy's functions, each as "package.module:function".
     """
     if packages := frozenset(entry.partition(":")[0].partition(".")[0] for entry in entries):
         sys.meta_path.insert(0, _PinningFinder(modules, packages))

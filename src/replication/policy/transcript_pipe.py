@@ -24,23 +24,16 @@ class _Update(Struct, array_like=True):
 
 
 class TranscriptSender:
-    """The node's end of the pipe.
+    """The node's end of the pipe."""
 
-    Args:
-        is_used: Whether the policy can read transcripts. Otherwise the worker receives None.
-    """
-
-    def __init__(self, is_used: bool = True) -> None:
-        self._is_used = is_used
+    def __init__(self) -> None:
         self._sent: dict[str, KeyedRef[str, Transcript]] = {}
         self._released: list[str] = []
 
-    def encode(self, transcript: object) -> _Update | None:
+    def encode(self, transcript: object) -> _Update:
         """Return what the worker lacks of a transcript. This is an `enc_hook`."""
         if not isinstance(transcript, Transcript):
             raise NotImplementedError(f"cannot encode {type(transcript).__name__}")
-        if not self._is_used:
-            return None
         released = [self._released.pop() for _ in range(len(self._released))]  # The garbage collector may append.
         for head in released:
             del self._sent[head]

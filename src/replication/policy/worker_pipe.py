@@ -57,7 +57,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         self.checks: tuple[str, ...] = ()
         self.is_usable = True
         self._source = source
-        self._encoder = Encoder(enc_hook=TranscriptSender(source.settings.reads_transcripts).encode)
+        self._encoder = Encoder(enc_hook=TranscriptSender().encode)
         self._exited = asyncio.Event()
         self._unfinished_line = b""
         self._batch: asyncio.Future[list[Outcome]] | None = None

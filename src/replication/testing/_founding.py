@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Final
 
 from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import APPROVER, ApprovalRules
 from replication.node.storage.database import Store
 from replication.protocol.crypto.keys import SigningKey
@@ -73,6 +74,7 @@ def found_cluster(groups: frozenset[str], approver_count: int) -> Founding:
     )
     # The user's voting rules are unknown, so these accept every group that a policy file can have.
     rules = ClusterRules(
+        protocol_version=PROTOCOL_VERSION,
         approval=ApprovalRules(groups=dict.fromkeys(sorted(groups), frozenset(APPROVER + name for name in devices))),
     )
     document = _DocumentWithApprovers("test", 0, nonce, (voter,), rules, "", enrolled=enrolled)

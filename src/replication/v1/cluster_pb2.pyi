@@ -498,6 +498,9 @@ class PolicyInfo(_message.Message):
     SHADOW_AGENTS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     CONFIRMING_AGENTS_FIELD_NUMBER: _builtins.int
+    VOTER_FIELD_NUMBER: _builtins.int
+    SHARED_DIGEST_FIELD_NUMBER: _builtins.int
+    FAILED_VOTES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
     digest: _builtins.str
@@ -512,6 +515,10 @@ class PolicyInfo(_message.Message):
     """The number of evaluations in which the active policy failed during the last five minutes."""
     last_error: _builtins.str
     """The last of these failures, such as the class and the location of an exception. It has no argument values."""
+    voter: _builtins.str
+    """The voter function as "module:function", if the policy has one."""
+    shared_digest: _builtins.str
+    """Like `digest`, but without the voter function, which is the only part in which voters should differ."""
     @_builtins.property
     def checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the checks that the policy files run."""
@@ -536,6 +543,10 @@ class PolicyInfo(_message.Message):
     def confirming_agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The agents whose policy files have confirm = true. "*" stands for the agents of the default file."""
 
+    @_builtins.property
+    def failed_votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedVote]:
+        """Up to 100 proposals on which the policy has failed: the open ones, and then those decided in the last minutes."""
+
     def __init__(
         self,
         *,
@@ -552,14 +563,43 @@ class PolicyInfo(_message.Message):
         shadow_agents: _abc.Iterable[_builtins.str] | None = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
         confirming_agents: _abc.Iterable[_builtins.str] | None = ...,
+        voter: _builtins.str = ...,
+        shared_digest: _builtins.str = ...,
+        failed_votes: _abc.Iterable[Global___FailedVote] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "confirming_agents", b"confirming_agents", "digest", b"digest", "kind", b"kind", "last_error", b"last_error", "limits", b"limits", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "shadow_agents", b"shadow_agents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "confirming_agents", b"confirming_agents", "digest", b"digest", "failed_votes", b"failed_votes", "kind", b"kind", "last_error", b"last_error", "limits", b"limits", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "shadow_agents", b"shadow_agents", "shared_digest", b"shared_digest", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PolicyInfo: _TypeAlias = PolicyInfo  # noqa: Y015
+
+@_typing.final
+class FailedVote(_message.Message):
+    """A proposal that lacks a node's vote because the node's policy has failed on it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """The ID of the proposal."""
+    error: _builtins.str
+    """What the policy did, such as "raised ConnectionError at my_voter.py:7". It does not quote the evidence."""
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "proposal_id", b"proposal_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailedVote: _TypeAlias = FailedVote  # noqa: Y015
 
 @_typing.final
 class ListVotersRequest(_message.Message):

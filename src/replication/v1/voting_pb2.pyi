@@ -303,6 +303,7 @@ class ProposalInfo(_message.Message):
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
     IS_STOP_FIELD_NUMBER: _builtins.int
+    LATE_VOTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -387,6 +388,12 @@ class ProposalInfo(_message.Message):
     def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictInfo]:
         """For a permit proposal: the verdicts that sent the tool call to review. Lists omit them."""
 
+    @_builtins.property
+    def late_votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
+        """The votes that came after the decision. They changed nothing, but count toward the voters' agreement. Lists omit
+        them.
+        """
+
     def __init__(
         self,
         *,
@@ -420,10 +427,11 @@ class ProposalInfo(_message.Message):
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
         is_stop: _builtins.bool = ...,
+        late_votes: _abc.Iterable[Global___VoteInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_stop", b"is_stop", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_stop", b"is_stop", "late_votes", b"late_votes", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -442,6 +450,7 @@ class VoteInfo(_message.Message):
     VOTED_MS_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
     REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
     voter_id: _builtins.str
     """The ID of the voter."""
     value: Global___VoteValue.ValueType
@@ -456,6 +465,8 @@ class VoteInfo(_message.Message):
     """The sequence number of the audit entry that contains the vote."""
     requested_by: _builtins.str
     """The name in the TLS certificate of the client that requested the vote. Only the voter attests to this name."""
+    late: _builtins.bool
+    """Whether the audit log recorded the vote after the decision, so that it is in no tally and no certificate."""
     def __init__(
         self,
         *,
@@ -466,10 +477,11 @@ class VoteInfo(_message.Message):
         voted_ms: _builtins.int = ...,
         entry: _builtins.int = ...,
         requested_by: _builtins.str = ...,
+        late: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "reason", b"reason", "requested_by", b"requested_by", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "late", b"late", "reason", b"reason", "requested_by", b"requested_by", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

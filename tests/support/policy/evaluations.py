@@ -10,7 +10,7 @@ from msgspec import Raw, json
 from agent_consensus.formats.transcripts import Transcript
 from replication.policy.engine import EncodedCall, WorkerInput, decoded
 from replication.policy.evaluation import Evaluation
-from replication.policy.worker_main import Policy
+from replication.policy.file.policy import FilePolicy
 from replication.protocol.schema.permits import PermitRequest
 
 
@@ -31,7 +31,7 @@ def encoded_call(
     return EncodedCall.of(permit_request, "node-1", 0, transcript)
 
 
-def evaluate_now(policy: Policy, worker_input: WorkerInput) -> Evaluation:
+def evaluate_now(policy: FilePolicy, worker_input: WorkerInput) -> Evaluation:
     """Return the evaluation of a policy that does not wait."""
     evaluation = policy.evaluate(decoded(worker_input))
     assert isinstance(evaluation, Evaluation)

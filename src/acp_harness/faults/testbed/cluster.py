@@ -31,6 +31,7 @@ from acp_harness.faults.workload import Workload
 from agent_consensus import Gate
 from agent_consensus.errors import did_you_mean
 from agent_consensus.results import AgentStatus
+from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.local_cluster import ACP, with_log
 from replication.api.client import AsyncClient, ClientConfig, Endpoint, merge, wait_until_ready
@@ -65,7 +66,7 @@ COMMAND_SECONDS: Final = 60.0
 
 DOCTOR_FINDINGS_EXIT: Final = 4
 
-RULES: Final = ClusterRules(default_window_ms=0, max_active_proposals=1_000)
+RULES: Final = ClusterRules(default_window_ms=0, max_active_proposals=1_000, protocol_version=PROTOCOL_VERSION)
 
 FILLER_TARGET: Final = "archive-filler"
 """The target of the proposals with which the fault `archive` fills the audit log."""

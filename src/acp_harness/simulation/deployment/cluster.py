@@ -25,6 +25,7 @@ from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.limit_invariant import SumLimit
 from replication._util.codec import encode
 from replication._util.files import write_private
+from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.api.client import AsyncClient, ClientConfig
@@ -41,7 +42,6 @@ from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
 from replication.node.storage.database import Store, Write
 from replication.node.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
-from replication.policy.engine import PolicyInput, ToolCallInput
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Identity, Role
@@ -106,7 +106,14 @@ quarantine.threshold = {QUARANTINE_THRESHOLD}
 """
 """The policy file of the correct voters, which leaves all proposals to humans."""
 
+FAULTY_POLICY: Final = """
+tools."*" = { skip = ["origin", "secrets", "paths", "commands", "sql"], opaque = ["*"] }
+proposal = [{ when = "true", vote = "approve", reason = "why not" }]
+"""
+"""The policy file of a faulty voter, which allows every call and approves every proposal."""
+
 RULES: Final = ClusterRules(
+    protocol_version=PROTOCOL_VERSION,
     audit_log_mib=32,
     max_active_proposals=192,
     max_pending_calls=64,
@@ -125,10 +132,6 @@ RESTART_SECONDS: Final = 2.0
 ARCHIVE_INTERVAL_MS: Final = 1_000
 ARCHIVE_ROUNDS: Final = 400
 """The number of proposals and of seconds after which the nodes must have archived."""
-
-
-def faulty_policy(question: PolicyInput) -> str:
-    return "allow" if isinstance(question, ToolCallInput) else "approve"
 
 
 def _smallest_volume(audit_log_mib: int) -> int:
@@ -253,6 +256,7 @@ class Cluster:
     def found(self, *, has_faulty_voter: bool, has_executor: bool) -> None:
         """Create the cluster as `acp init` does, start its nodes, and enroll the approvers."""
         (file := self.home("policy.toml")).write_text(POLICY)
+        (faulty_file := self.home("faulty.toml")).write_text(FAULTY_POLICY)
         policy = PolicySettings(PolicyKind.FILE, str(file), group="oncall", min_approvals=2, min_rejections=1)
         faulty = [self.correct.pop(self.rng.randrange(len(VOTERS)))] if has_faulty_voter else []
         self.genesis = provision_cluster(
@@ -260,9 +264,7 @@ class Cluster:
             nodes=len(VOTERS),
             hosts=[f"{voter}.invalid" for voter in VOTERS],
             policy=policy,
-            policies=dict.fromkeys(
-                faulty, replace(policy, kind=PolicyKind.PYTHON, file=None, entry=f"{__name__}:faulty_policy")
-            ),
+            policies=dict.fromkeys(faulty, replace(policy, file=str(faulty_file))),
             rules=self.rules,
             executors=[EXECUTOR] if has_executor else [],
         )

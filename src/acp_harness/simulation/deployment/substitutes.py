@@ -36,7 +36,7 @@ from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import log_keeper, quotas
 from replication.node.storage import archive_directory
 from replication.policy import worker
-from replication.policy.engine import WorkerInput, decoded, load_python_policy
+from replication.policy.engine import WorkerInput, decoded
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
@@ -198,8 +198,7 @@ class _PolicyWorker:
     def __init__(self, source: PolicySource, *_limits: object) -> None:
         self.is_usable = True
         self.loaded = current_process().create_future()
-        entry = source.settings.entry
-        self._policy = load_python_policy(entry) if entry else FilePolicy(parse_policy(source.texts))
+        self._policy = FilePolicy(parse_policy(source.texts), votes=source.votes)
         self._encode = json.Encoder(enc_hook=TranscriptSender().encode).encode
         self._decode = json.Decoder(list[WorkerInput], dec_hook=TranscriptReceiver().decode).decode
 

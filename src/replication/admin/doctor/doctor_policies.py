@@ -15,7 +15,6 @@ from replication.api.messages import PolicyInfo
 from replication.policy.settings import PolicyKind
 
 _ADVICE = "Give every voter the same policy files and [policy] table, and run acp policy reload."
-_AUTOMATIC_KINDS = (PolicyKind.FILE, PolicyKind.PYTHON, PolicyKind.HTTP)
 
 
 def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
@@ -30,7 +29,7 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
     The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design,
     and gets no warning.
     """
-    automatic = sorted(node for node, policy in policies.items() if policy.kind in _AUTOMATIC_KINDS)
+    automatic = sorted(node for node, policy in policies.items() if policy.kind != PolicyKind.MANUAL)
     possible = len(automatic) + max(voters - len(policies), 0)
     needed = min(quorum + (voters - 1) // 3, voters)
     if automatic and possible < needed:
@@ -75,7 +74,12 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     if len(policies) - len(alone) < quorum <= len(policies):
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
         yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED)
-    digests = {node: policy.digest for node, policy in policies.items() if policy.kind == PolicyKind.FILE}
+    # Voter functions are meant to differ. A node of release 0.4 has no function, and reports only `digest`.
+    digests = {
+        node: policy.shared_digest or policy.digest
+        for node, policy in policies.items()
+        if policy.kind == PolicyKind.FILE
+    }
     if len(groups := _group(digests)) > 1:
         listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
         yield DoctorFinding(Severity.WARNING, "cluster", f"the voters run different policies: {listed}", _ADVICE)

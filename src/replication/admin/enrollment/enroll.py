@@ -25,6 +25,7 @@ from typing import Any, Final
 from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
 from replication._util.files import read_private, write_file, write_private
+from replication._util.limits import PROTOCOL_VERSION
 from replication._util.times import host_time_ms
 from replication.admin.enrollment.addresses import wildcard
 from replication.admin.enrollment.ca import (
@@ -53,7 +54,7 @@ from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.voting_rules import ClusterRules
 
-DEFAULT_RULES: Final = ClusterRules(max_active_proposals=2_000)
+DEFAULT_RULES: Final = ClusterRules(max_active_proposals=2_000, protocol_version=PROTOCOL_VERSION)
 """The default voting rules of a cluster: the library defaults, with a higher limit on open proposals.
 
 Each open proposal takes up to 35 KB of a node's memory, which `memory_mib` does not cover.

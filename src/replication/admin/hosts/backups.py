@@ -87,6 +87,7 @@ from replication.v1 import peer_pb2
 RPC_TIMEOUT_SECONDS: Final = 30.0
 
 TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
+"""The secret for a policy server, which a backup of release 0.4 can have."""
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
 
@@ -237,7 +238,7 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
     with contextlib.suppress(ConfigError):
         config = read_config(node_dir.config)
     created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
-    problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
+    problems = tuple(_startup_errors(node_dir))
     unpinned = {name: digest for name, digest in pins.items() if digest not in config.pinned_keys.values()}
     return RestoredNodeDirectory(
         genesis, config.id, header.height, created, bool(files), address or config.listen, problems, unpinned
@@ -336,19 +337,6 @@ def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, s
     if all(path.exists() or path in restored for path in input_files(node_dir.path, config)):
         return own
     return files | {name: format_config(replace(config, settings_file=_SETTINGS_COPY + SETTINGS_FILE), TABLES)}
-
-
-def external_policy_warnings(config: NodeConfig) -> list[str]:
-    """Return a warning if the node's policy is Python code, which is missing from backups."""
-    entry = config.policy.entry
-    if entry is None:
-        return []
-    return [
-        (
-            f"The policy {entry} is outside the node directory and is not included in backups. Install it on the host "
-            "separately."
-        )
-    ]
 
 
 def _startup_errors(node_dir: NodeDirectory) -> list[str]:
@@ -469,19 +457,19 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
 
 def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str]:
     """Return a settings file with all of a node's tables, and the policy's files, by file name."""
-    names = {"file": COPY_DIRECTORY, "token_file": TOKEN_FILE}
-    renamed = {path: names[key] for key, path in config.policy.files.items()}
-    policy = config.policy.with_paths(lambda path: renamed.get(path) or str(node_dir.path.absolute() / path))
-    files = {name: _read_text(node_dir.path / path) for path, name in renamed.items() if name != COPY_DIRECTORY}
-    if config.policy.file is not None:
-        source = SourceFiles.read(node_dir.path / config.policy.file)
-        files |= {f"{COPY_DIRECTORY}/{source.name_of(file)}": _read_text(file) for file in source.contents}
+    policy = replace(config.policy, file=config.policy.file and COPY_DIRECTORY)
+    copy = {} if config.policy.file is None else SourceFiles.read(node_dir.path / config.policy.file).copy
+    files = {f"{COPY_DIRECTORY}/{name}": _decode_text(content, name) for name, content in copy.items()}
     return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy, pinned_keys={}))}
 
 
 def _read_text(file: Path) -> str:
+    return _decode_text(read_file(file, MAX_LINE_BYTES, BackupError), file)
+
+
+def _decode_text(content: bytes, file: Path | str) -> str:
     try:
-        return read_file(file, MAX_LINE_BYTES, BackupError).decode("utf-8")
+        return content.decode("utf-8")
     except UnicodeDecodeError as error:
         raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
 

@@ -272,9 +272,8 @@ def require_loadable(policy: PolicySettings, node_dir: Path = Path()) -> None:
 
 
 def require_loadable_copy(source: SourceFiles) -> None:
-    """Raise `PolicyError` if a node could not load a copy of a source. Only checks and a judge need a worker."""
-    policy = validate_policy(source.texts)
-    if not policy.entries and not any(file.content.judge for file in policy.files):
+    """Raise `PolicyError` if a node could not load a copy of a source. Only Python functions need a worker."""
+    if not validate_policy(source.texts).entries:
         return
     with TemporaryDirectory() as copy:
         write_copy(Path(copy), source.copy)

@@ -17,7 +17,7 @@ from pathlib import Path
 from replication._util.codec import decode_pretty, from_builtins
 from replication._util.errors import MalformedError
 from replication._util.files import read_file
-from replication._util.limits import MAX_GENESIS_BYTES
+from replication._util.limits import MAX_GENESIS_BYTES, PROTOCOL_VERSION
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import CallerError, OperatorError
@@ -25,8 +25,11 @@ from replication.protocol.schema.recovery import Predecessor, Recovery
 from replication.protocol.schema.voting_rules import ClusterRules
 
 
-def read_rules(path: Path | None) -> ClusterRules:
+def read_rules(path: Path | None, protocol_version: int = PROTOCOL_VERSION) -> ClusterRules:
     """Read voting rules from a TOML file, using `DEFAULT_RULES` for omitted keys or if `path` is None.
+
+    `protocol_version` applies if the file states none. For an existing cluster, pass its current version: raising the
+    version stops the nodes of older releases and cannot be undone, so it must never happen by omission.
 
     Raises:
         OperatorError: The file cannot be read, or a key has an invalid value.
@@ -35,7 +38,8 @@ def read_rules(path: Path | None) -> ClusterRules:
         return DEFAULT_RULES
     try:
         table = parse_toml(read_file(path, MAX_GENESIS_BYTES).decode("utf-8"))
-        return from_builtins({"max_active_proposals": DEFAULT_RULES.max_active_proposals, **table}, ClusterRules)
+        defaults = {"max_active_proposals": DEFAULT_RULES.max_active_proposals, "protocol_version": protocol_version}
+        return from_builtins(defaults | table, ClusterRules)
     except ValueError as error:  # Covers invalid TOML, invalid UTF-8 and invalid rules.
         raise OperatorError(
             f"Invalid voting rules in {path}: {error!s:.300}. Correct the file and try again."

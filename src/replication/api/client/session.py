@@ -477,7 +477,7 @@ def _proposal(info: messages.ProposalInfo) -> Proposal:
         created_at=seconds(info.created_ms),
         decided_at=seconds(info.decided_ms) if info.decided_ms else None,
         expires_at=seconds(info.ends_ms),
-        votes={vote.voter_id: _vote(vote) for vote in info.votes},
+        votes={vote.voter_id: _vote(vote) for vote in (*info.votes, *info.late_votes)},
         result=None if info.tally is None else _result(info.id, info.tally),
     )
 

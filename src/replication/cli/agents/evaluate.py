@@ -93,7 +93,7 @@ def evaluate(
     policy: Annotated[
         list[str] | None,
         typer.Option(
-            help="Policy file, directory of policy files, or python:MODULE:CALLABLE. Once, or once for each voter.",
+            help="Policy file, or directory of policy files. Once, or once for each voter.",
             metavar="PATH",
         ),
     ] = None,

@@ -62,12 +62,15 @@ def run_policy_test(
     options: ConnectionOptions,
     ctx: typer.Context,
     path: Annotated[
-        Path | None, typer.Argument(metavar="PATH", help="Policy file, directory of policy files, or file of tests.")
+        Path | None,
+        typer.Argument(
+            metavar="PATH", help="Policy file, directory of policy files, voter's Python file, or file of tests."
+        ),
     ] = None,
     policy: Annotated[
         str | None,
         typer.Option(
-            help="Policy to test instead of PATH: a file, a directory or python:MODULE:CALLABLE.", metavar="PATH"
+            help="Policy to test instead of PATH: a policy file, a directory or a voter's Python file.", metavar="PATH"
         ),
     ] = None,
     voter: Annotated[
@@ -100,7 +103,7 @@ def run_policy_test(
 
     Examples:
         acp policy test policy.toml
-        acp policy test tests.toml --policy python:my_policy:decide
+        acp policy test tests.toml --policy my_voter.py
         acp policy test tests.toml --node-dir cluster/node-1
         acp policy test policy.toml --from-cluster --voter node-1
     """

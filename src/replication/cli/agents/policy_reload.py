@@ -45,7 +45,7 @@ def reload(
     covers the policy files, Python modules, and the [policy] table of the node's settings.
 
     In a cluster on this machine, edit the file or directory that you passed to --policy, or else policy.toml in the
-    cluster directory. The command copies the files and their Python checks to every node, or only to --node. To switch
+    cluster directory. The command copies the files and their Python modules to every node, or only to --node. To switch
     to another policy, specify --policy or --approvers. The cluster keeps that choice.
 
     With --node-dir, or for a node on another host, the node reads its own files. A node accepts the command only
@@ -54,7 +54,7 @@ def reload(
     Examples:
         acp policy reload --dir cluster
         acp policy reload --policy policy.toml
-        acp policy reload --dir cluster --policy policies --node node-1
+        acp policy reload --dir cluster --policy my_voter.py --node node-1
         acp policy reload --node-dir /var/lib/acp/node-1
     """
     change = PolicyChange(policy, approvers)

@@ -31,7 +31,7 @@ from replication.errors import NotFoundError, RemoteError, VerificationError
 from replication.node.errors import ArchivedError
 from replication.node.rpc import responses
 from replication.node.storage.archives import Archive, archive_name, find_gaps
-from replication.node.storage.database import ProposalRow, Store, merkle_path
+from replication.node.storage.database import ProposalRow, Store, late_key, merkle_path
 from replication.node.storage.proofs import certificate_of
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal
@@ -89,7 +89,7 @@ class ArchivedProposal:
                 continue
             covered = archive.last
             end = sys.maxsize if is_mentioned or _proposals_before(archive) < number else archive.last
-            if tally is not None and not (with_receipts and tally.decision == "approved"):
+            if tally is not None and not with_receipts:  # Receipts and late votes can be in a later archive.
                 break
         return tally is not None
 
@@ -153,6 +153,8 @@ class ArchivedProposal:
         self._proofs[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
         if entry.event_type == AuditEventType.EXECUTE:
             self._receipts.add(entry.sequence)
+        if isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
+            self.store.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
 
     def certificate(self) -> str:
         """Return the decision certificate, which the caller must verify."""

@@ -27,7 +27,7 @@ import typer
 
 from agent_consensus.formats.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
-from replication.cli.common.output import is_interactive, print_results
+from replication.cli.common.output import is_interactive, note, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
 
 if TYPE_CHECKING:
@@ -47,6 +47,17 @@ MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 JsonOption = Annotated[bool, typer.Option("--json", help="Output in JSON format.")]
 DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
 DeviceOption = Annotated[Path | None, "Device key file, for acting as an approver."]
+
+
+def _announce_voter_file(policy: str) -> str:
+    if policy.endswith(".py"):
+        note(
+            f"{policy} votes only on proposals, so every tool call goes to review. To judge tool calls too, name the "
+            "function under [voter] in a policy file."
+        )
+    return policy
+
+
 EpochOption = Annotated[
     str,
     typer.Option(
@@ -63,8 +74,9 @@ OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Outpu
 PolicyOption = Annotated[
     str,
     typer.Option(
-        help="Policy file, or directory of policy files. The other values are manual and python:MODULE:CALLABLE.",
+        help="Policy file, directory of policy files, Python file with a function vote(proposal), or manual.",
         metavar="PATH",
+        callback=_announce_voter_file,
     ),
 ]
 ApproversOption = Annotated[

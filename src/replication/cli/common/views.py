@@ -6,9 +6,10 @@ With --json, commands print all fields of `ProposalInfo` and do not use this mod
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from fractions import Fraction
 from functools import partial
+from types import MappingProxyType
 
 from rich.console import RenderableType
 
@@ -93,11 +94,16 @@ def survey_policies(client: Client, known: ClusterStatus) -> dict[str, ApproverP
 
 
 def render_proposal(
-    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None, followers: str = ""
+    proposal: ProposalInfo,
+    membership: Membership,
+    epochs: EpochChain | None = None,
+    followers: str = "",
+    failures: Mapping[str, str] = MappingProxyType({}),
 ) -> list[RenderableType]:
     """Render a proposal with its fields, votes and receipts.
 
-    `followers` describes the approver votes that nodes with the approvers policy are waiting for.
+    `followers` describes the approver votes that nodes with the approvers policy are waiting for. `failures` is the
+    result of `failed_votes`.
     """
     lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
     word = partial(word_for, proposal.action)
@@ -107,10 +113,18 @@ def render_proposal(
         for item in proposal.approvals
     ]
     votes += [
-        (status.on_behalf(vote.voter_id, vote.requested_by), label(word(vote.value)), ago(vote.voted_ms), vote.reason)
-        for vote in proposal.votes
+        (
+            status.on_behalf(vote.voter_id, vote.requested_by),
+            label(word(vote.value)) + " (late)" * vote.late,
+            ago(vote.voted_ms),
+            vote.reason,
+        )
+        for vote in (*proposal.votes, *proposal.late_votes)
     ]
-    votes += [(name, "Did not vote" if proposal.decided else label("pending"), "", "") for name in not_voted]
+    absent = status.missing_vote(proposal, host_time_ms())
+    votes += [
+        (name, "Failed", "", failures[name]) if name in failures else (name, absent, "", "") for name in not_voted
+    ]
     verdicts = [(verdict.voter_id, verdict.value, verdict.reason) for verdict in proposal.verdicts]
     receipts = [
         (

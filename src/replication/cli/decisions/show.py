@@ -10,13 +10,15 @@ from replication.cli.common.options import ConnectionOptions, ProposalArgument
 from replication.cli.common.output import CommandResult
 from replication.cli.decisions.grants import grants_in_force
 from replication.errors import NotFoundError
+from replication.ui.text.policies import failed_votes
 
 
 def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: ArchivesOption = None) -> CommandResult:
     """Show the details of a proposal.
 
     The output includes the evidence, each vote and its reason, the votes that are still needed, the deadline, and the
-    execution status. An archived proposal is read from the archives.
+    execution status. It marks the votes that came after the decision, and says why a voter's policy has failed. An
+    archived proposal is read from the archives.
 
     Examples:
         acp show 5
@@ -35,8 +37,12 @@ def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: Ar
 
 def _describe(client: Client, proposal: ProposalInfo) -> CommandResult:
     membership = client.voters()
+    # Only the node itself knows that its policy has failed.
+    lacks_vote = not proposal.tool and not all(proposal.vote_of(voter.id) for voter in membership.voters)
+    statuses = client.survey(timeout_seconds=views.SURVEY_SECONDS) if lacks_vote else {}
+    failures = failed_votes({node: status.policy for node, status in statuses.items()}, proposal.id)
     details = views.render_proposal(
-        proposal, membership, views.epochs_for(client, proposal), views.awaited_approvals(client, proposal)
+        proposal, membership, views.epochs_for(client, proposal), views.awaited_approvals(client, proposal), failures
     )
     if proposal.grant is not None and proposal.approved:
         is_in_force = any(item.proposal_id == proposal.id for item in grants_in_force(client))

@@ -12,6 +12,7 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.local.known_clusters import remember
+from replication.admin.local.node_policy import require_loadable_copy
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common.options import (
     ApproversOption,
@@ -21,6 +22,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult
 from replication.node.setup.config import read_config
+from replication.policy.source_files import SourceFiles
 from replication.protocol.schema.genesis import Genesis
 from replication.ui.text.recovery import describe_succession
 
@@ -55,20 +57,23 @@ def init(
     certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
     admin issuer create` and `acp join`.
 
-    The default policy is manual. With --policy, each node gets a copy of the policy files and their Python checks.
+    The default policy is manual. With --policy, each node gets a copy of the policy files and their Python modules.
 
     Examples:
         acp init cluster
         acp init cluster --hosts host-a,host-b,host-c,host-d --policy policy.toml
     """
     voting_rules, predecessor = read_founding_options(rules, recovery)
+    settings = parse_policy(policy or "manual", approvers)
+    if settings.file is not None and not hosts:  # Other hosts may have packages that this machine lacks.
+        require_loadable_copy(SourceFiles.read(Path(settings.file)))
     genesis = provision_cluster(
         directory,
         nodes=nodes,
         name=name,
         hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
         base_port=base_port,
-        policy=parse_policy(policy or "manual", approvers),
+        policy=settings,
         executors=executor or (),
         rules=voting_rules,
         predecessor=predecessor,

@@ -92,6 +92,7 @@ def up(
 
     Examples:
         acp up --dir cluster
+        acp up --dir cluster --policy my_voter.py
         acp up --dir cluster --nodes 7 --policy policies --detach
         acp up --dir cluster --policy policy.toml --approvers oncall:2:1 --rules rules.toml
     """
@@ -204,7 +205,7 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
             f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
             "different --dir."
         )
-    if rules is not None and read_rules(rules) != genesis.rules:
+    if rules is not None and read_rules(rules, genesis.rules.protocol_version) != genesis.rules:
         raise CallerError(
             f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
             "change the rules of the running cluster with acp admin rules propose."

@@ -45,10 +45,11 @@ def propose_rules(
 ) -> CommandResult:
     """Propose new voting rules.
 
-    The file replaces all current rules. A setting that the file omits is reset to its default value.
+    The file replaces all current rules. A setting that the file omits is reset to its default value, except
+    for `protocol_version`, which stays as it is.
 
     Examples:
         acp admin rules propose rules.toml --wait
     """
-    rules = read_rules(file)
+    rules = read_rules(file, client.epoch().rules.protocol_version)
     return propose_change(client, "rules", UpdateRules(rules), window, wait)

@@ -16,12 +16,14 @@ from replication.admin.enrollment.provision import parse_policy
 from replication.admin.issuer import joining
 from replication.admin.issuer.joining import JoinOptions, JoinResult
 from replication.admin.issuer.messages import member_named
+from replication.admin.local.node_policy import require_loadable_copy
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
 from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError
+from replication.policy.source_files import SourceFiles
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 from replication.ui.text.describe import fingerprint
 from replication.ui.text.recovery import describe_succession
@@ -167,6 +169,8 @@ def _join_with_own_token(options: JoinOptions) -> CommandResult:
 
 def run_join(options: JoinOptions) -> JoinResult:
     """Join, and print the reason for each wait. SIGTERM interrupts the wait."""
+    if (policy := options.node.policy) is not None and policy.file is not None:
+        require_loadable_copy(SourceFiles.read(Path(policy.file)))  # An error must not use up the token.
     return until_stopped(joining.join(options, note))
 
 

@@ -26,7 +26,6 @@ from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
-from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 
@@ -148,7 +147,6 @@ def backup(
         if interval_ms is not None:
             _run_schedule(series, write, interval_ms, metrics)
         file, height = series.add(write)
-    warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
     contents = (
         f"the keys and configuration of {node_dir}"
         if keys_only
@@ -164,8 +162,8 @@ def backup(
         )
     )
     return CommandResult(
-        {"file": file, "height": height, "data_only": data_only, "archives": copies, "warnings": warnings},
-        messages=(f"Saved {contents} to {file}.", *copied, *warnings, advice),
+        {"file": file, "height": height, "data_only": data_only, "archives": copies},
+        messages=(f"Saved {contents} to {file}.", *copied, advice),
     )
 
 

@@ -510,8 +510,7 @@ class QuarantinePolicy:
         return f"{pluralize(len(calls), 'attack')} in {window}{in_review}"
 
     def _is_own(self, proposal: Proposal | FinishedProposal) -> bool:
-        is_automatic = proposal.action == QUARANTINE and proposal.request_id.startswith(REQUEST_PREFIX)
-        return is_automatic and proposal.proposer == self._voter
+        return is_counted(proposal) and proposal.proposer == self._voter
 
     def _track(self, opened: Iterable[OpenProposal], state: State) -> None:
         """Remember this voter's automatic proposals among the newly opened proposals."""
@@ -533,6 +532,11 @@ class QuarantinePolicy:
         self._has_new_block = False
         own = self._own.items() if has_new_block else ()
         return [digest for digest, target in own if digest in self._unsupported or state.blocking_hold(target)]
+
+
+def is_counted(proposal: Proposal | FinishedProposal) -> bool:
+    """Return whether a proposal has the form of a quarantine that a voter proposes because of its count."""
+    return proposal.action == QUARANTINE and proposal.request_id.startswith(REQUEST_PREFIX)
 
 
 def _open_quarantines(state: State, target: str) -> list[OpenProposal]:

@@ -28,14 +28,14 @@ def voting_value(value: str, shadow: str | None) -> VerdictValue:
     return VerdictValue(value) if shadow in (None, VerdictValue.ALLOW) else VerdictValue.REVIEW
 
 
-def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
+def is_repeatable(request: PermitRequest) -> bool:
     """Return whether the policy can evaluate a pending call again from its proposal alone.
 
     The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used. No
     policy may judge a connection that release 0.4 has left in review, because it would take it for a tool call.
     """
     is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
-    return request.tool != RESERVED_TOOL and not is_masked and not (reads_transcripts and request.transcript)
+    return request.tool != RESERVED_TOOL and not is_masked and not request.transcript
 
 
 class VerdictMemory:

@@ -63,7 +63,6 @@ from replication.protocol.schema.permits import (
     check_contents,
     excerpt_of,
     keep_arguments,
-    probe_request,
     read_envelope,
     unmask_request,
 )
@@ -144,7 +143,7 @@ class PermitPipeline:
         )
         self.policy = policy
         self.limits = Limits(policy.policy_set)
-        self.wants_transcripts = policy.settings.reads_transcripts or self._settings.record
+        self.wants_transcripts = policy.settings.runs_in_worker or self._settings.record
         self.backlog = RequestBacklog(
             self._settings, self._core, policy, streams, self.problems, self._evaluate, self._is_shadow
         )
@@ -372,10 +371,6 @@ class PermitPipeline:
             return Judgment(*restricted, VerdictCode.HOLD)
         return probe_judgment(outcome)
 
-    def probe_input(self) -> EncodedCall:
-        """Return a tool call with which the node can test a policy."""
-        return self._evaluator.policy_input(probe_request(self._cluster, "start", host_time_ms()), host_time_ms())
-
     # ---------------------------------------------------------------------------------------------- reload and shutdown
 
     def change_policy(self, policy: ActivePolicy) -> None:
@@ -383,11 +378,11 @@ class PermitPipeline:
 
         Queued requests stay with the old policy, because they may lack the transcripts that the new policy reads.
         No denial of the old policy stays cached, even if the digests are equal: a digest covers neither data files nor
-        a policy server.
+        the services that a custom check asks.
         """
         self.policy = policy
         self.limits.configure(policy.policy_set)
-        self.wants_transcripts = policy.settings.reads_transcripts or self._settings.record
+        self.wants_transcripts = policy.settings.runs_in_worker or self._settings.record
         self._is_shadow.cache_clear()
         self._evaluator.denials.forget_cached()
         self.backlog.change_policy(policy, wants_transcripts=self.wants_transcripts)

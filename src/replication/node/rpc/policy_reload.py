@@ -43,7 +43,6 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.errors import PolicyError
-from replication.policy.settings import PolicyKind
 
 CHECK_SECONDS: Final = 0.25
 """The time for which the node reuses a comparison of its files with the active policy."""
@@ -51,8 +50,6 @@ CHECK_SECONDS: Final = 0.25
 MOUNT_POLL_SECONDS: Final = 1.0
 """The time between checks for an update of a Kubernetes volume."""
 
-PROBE_RETRY_SECONDS: Final = 1.0
-"""The time between probes of a policy server that has not answered since the node started."""
 
 MAX_CHANGED_FILES: Final = 8
 """The number of edited files that the node names."""
@@ -93,7 +90,6 @@ class PolicyReloader:
         self._turn = asyncio.Lock()
         self._next: asyncio.Task[PolicyReload] | None = None
         """The reload that has not read the files yet. All requests share it."""
-        self._first_probe: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_stopping = False
         self._loaded_ms = 0
@@ -108,7 +104,7 @@ class PolicyReloader:
         self._restart_keys: tuple[str, ...] = ()
 
     async def start(self) -> None:
-        """Load the policy with which the node starts, and start probing its policy server, which may be down.
+        """Load the policy with which the node starts.
 
         Raises:
             PolicyError: The policy cannot be loaded.
@@ -121,23 +117,9 @@ class PolicyReloader:
         except PolicyError as error:
             # A node that joins or was restored learns the current voting rules only after it has started.
             _log.warning("this voter cannot approve a tool's calls under the voting rules that it knows: %s", error)
-        if self._policy.settings.kind == PolicyKind.HTTP:
-            self._first_probe = keep(self._tasks, asyncio.create_task(self._probe_until_answered()))
-
-    async def _probe_until_answered(self) -> None:
-        while True:
-            [evaluation] = await self._policy.permit_workers[0].evaluate([self._permits.probe_input()])
-            if not evaluation.is_lost:
-                return
-            await asyncio.sleep(PROBE_RETRY_SECONDS)
-
-    @property
-    def awaits_policy_server(self) -> bool:
-        """Whether the policy server has not answered since the node started."""
-        return self._first_probe is not None and not self._first_probe.done()
 
     async def stop(self) -> None:
-        """Cancel the reloads and the probe, and stop all workers."""
+        """Cancel the reloads, and stop all workers."""
         self._is_stopping = True
         await cancel_all(self._tasks)
         await self._policy.end()
@@ -154,6 +136,7 @@ class PolicyReloader:
             changed_files=self._changed_files,
             load_error=self._source_error or self._load_error,
             restart_keys=self._restart_keys,
+            failed_votes=self._driver.core.local_voter.failed_votes(host_time_ms()),
         )
 
     async def reload_policy(self, _: ReloadPolicyRequest, caller: Caller) -> PolicyReload:
@@ -235,8 +218,6 @@ class PolicyReloader:
         try:
             await policy.start()
             await policy.warm_up()
-            if config.policy.kind == PolicyKind.HTTP:
-                await self._require_server(policy, self._policy_table_file(config))
             self._require_one_version()
         except BaseException:
             await policy.end()
@@ -258,23 +239,11 @@ class PolicyReloader:
             raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")
         require_file_groups(policy.policy_set, epoch, exempt)
 
-    async def _require_server(self, policy: ActivePolicy, file: Path) -> None:
-        """Raise `PolicyError` if the policy server does not answer, because every call would then fail."""
-        worker = policy.permit_workers[0]
-        [evaluation] = await worker.evaluate([self._permits.probe_input()])
-        if evaluation.is_lost:
-            raise PolicyError(
-                f"The policy {worker.name} {evaluation.diagnostics[0].summary}. Start the server, or correct "
-                f"[policy.http] in {file}."
-            )
-
     async def _switch(self, config: NodeConfig, policy: ActivePolicy) -> None:
         retired = policy  # If the driver stops before the switch, the new workers must end.
 
         def activate() -> None:
             nonlocal retired
-            if self._first_probe is not None:  # The reload has probed the new policy's server.
-                self._first_probe.cancel()
             self._permits.change_policy(policy)
             retired = self._policy
             self._policy = policy

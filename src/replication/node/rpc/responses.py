@@ -26,12 +26,12 @@ from replication.node.permits.grant_responses import grant_info, grant_offers
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import PAGE_BYTES
 from replication.node.setup.tls_reload import CertificateReloader
-from replication.node.storage.database import ProposalRow, Store
+from replication.node.storage.database import ProposalRow, Store, late_key
 from replication.node.storage.volume import Volume
 from replication.policy.approvers import tool_of
 from replication.protocol.crypto import keys
 from replication.protocol.ledger.state import HoldSummary, State
-from replication.protocol.schema.epochs import Voter
+from replication.protocol.schema.epochs import MAX_VOTERS, Voter
 from replication.protocol.schema.records import (
     NO_EVIDENCE,
     CommittedBallot,
@@ -93,6 +93,10 @@ def proposal(store: Store, row: ProposalRow, *, listed: bool = False) -> message
         ballot_entries = [store.entry(vote.entry) for vote in _data(tally, Tally).votes.values()]
         details["votes"] = tuple(
             _vote(_data(entry, CommittedBallot).ballot, entry.sequence, record.digest) for entry in ballot_entries
+        )
+        details["late_votes"] = tuple(
+            _vote(_data(entry, CommittedBallot).ballot, entry.sequence, record.digest)
+            for entry in store.ballots_of(late_key(format_proposal_id(row.number)), 0, MAX_VOTERS)
         )
         details["approvals"] = _approvals(store, _data(tally, Tally).approvals)
         details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
@@ -203,7 +207,7 @@ def _evidence(store: Store, number: int, record: Proposal) -> dict[str, Any] | N
 
 
 def past_votes(audit_entry: Entry) -> list[messages.PastVote]:
-    """Return the counted votes from an audit entry that contains a ballot."""
+    """Return the counted votes or the late votes from an audit entry that contains a ballot."""
     cast_votes = _data(audit_entry, CommittedBallot)
     return [
         messages.PastVote(proposal_id, _vote(cast_votes.ballot, audit_entry.sequence, vote.proposal))
@@ -421,7 +425,9 @@ def _vote(ballot: SignedBallot, entry: int, digest: str) -> messages.VoteInfo:
 
 def _vote_info(voter: str, vote: Vote, entry: int) -> messages.VoteInfo:
     value = VoteValue(vote.value)
-    return messages.VoteInfo(voter, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by)
+    return messages.VoteInfo(
+        voter, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by, vote.late
+    )
 
 
 def _approvals(store: Store, counted: Mapping[str, CountedApproval]) -> tuple[messages.ApprovalInfo, ...]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,20 +23,22 @@ from replication.node.runtime.policy_budget import PolicyBudget
 from replication.policy.engine import PolicyErrorLog, WorkerInput
 from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
-from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
 
 Key = TypeVar("Key", bound=Hashable)
 
 INITIAL_BATCH_SIZE: Final = 8
-"""The initial number of inputs per batch for a policy file.
+"""The initial number of inputs per batch.
 
 The worker returns the inputs that it had no time for (`BATCH_SECONDS`), so each batch has twice as many inputs
-as the worker completed of the previous batch. A Python policy can take seconds per input, so it gets one at a time.
+as the worker completed of the previous batch.
 """
 
 MAX_BATCH_SIZE: Final = 256
+
+MAX_POSTPONED: Final = 1024
+"""The number of inputs that wait for an empty queue. A policy that cannot keep up loses the oldest of them."""
 
 RETRY_SECONDS: Final = 0.02
 """The interval at which a queue looks again at the inputs that it could not start."""
@@ -136,7 +138,7 @@ class _NetworkSlots:
 class PolicyQueue(Generic[Key]):
     """The queue of inputs for the worker processes of one policy.
 
-    A node has one queue for proposals and one for permit requests, and replaces both when it reloads the policy. The
+    A node has separate queues for proposals and for tool calls, and replaces them when it reloads the policy. The
     caller passes each input to `ask` under a key of its choice. The queue later calls `on_evaluation` on the event
     loop, unless the input was discarded or is no longer wanted. To retire a queue, await `drain` to finish its inputs,
     or call `close` to drop them.
@@ -148,6 +150,7 @@ class PolicyQueue(Generic[Key]):
         concurrency: The number of one account's waiting evaluations at which its further inputs stay queued.
         errors: The log of the policy's errors, if other queues share it.
         budget: The bound on each proposer's CPU time, or None for no bound.
+        can_wait: A function that returns whether an input should be evaluated only while no other input is queued.
     """
 
     def __init__(
@@ -158,12 +161,15 @@ class PolicyQueue(Generic[Key]):
         concurrency: int = DEFAULT_CONCURRENCY,
         errors: PolicyErrorLog | None = None,
         budget: PolicyBudget | None = None,
+        can_wait: Callable[[Key], bool] = lambda _: False,
     ) -> None:
         self.errors = errors or PolicyErrorLog(policies[0].name if policies else "")
         self._policies = policies
         self._is_wanted = is_wanted
         self._on_evaluation = on_evaluation
         self._budget = budget
+        self._can_wait = can_wait
+        self._postponed = deque[tuple[_Owner, Key, WorkerInput]](maxlen=MAX_POSTPONED)
         self._batch_size = INITIAL_BATCH_SIZE
         self._proposers = _Shares()
         self._accounts: dict[str, _Shares] = {}
@@ -212,6 +218,7 @@ class PolicyQueue(Generic[Key]):
     def close(self) -> None:
         """Discard the queued inputs and cancel the running evaluations. No further evaluation is reported."""
         self._is_closed = True
+        self._postponed.clear()
         for key in list(self._owners):
             self._remove(key)
         for task in self._tasks.values():
@@ -241,7 +248,7 @@ class PolicyQueue(Generic[Key]):
 
     async def _run(self, policy: PolicyProcess) -> None:
         clock = asyncio.get_running_loop().time
-        while batch := self._next(self._batch_size if policy.kind == PolicyKind.FILE else 1):
+        while batch := self._next(self._batch_size):
             started = clock()
             outcomes = await policy.submit([policy_input for _, _, policy_input in batch])
             seconds = clock() - started
@@ -302,11 +309,16 @@ class PolicyQueue(Generic[Key]):
 
     def _next(self, size: int) -> list[tuple[_Owner, Key, WorkerInput]]:
         batch: list[tuple[_Owner, Key, WorkerInput]] = []
-        while len(batch) < size and self._inputs and (owner := self._next_owner()):
+        while len(batch) < size:
+            if self._postponed and not self._inputs:
+                # The newest goes first. Otherwise a slow policy would answer each input just after it has expired.
+                self._add(*self._postponed.pop())
+            if not self._inputs or (owner := self._next_owner()) is None:
+                break
             key = next(iter(self._inputs[owner]))
-            policy_input = self._remove(key)
+            item = owner, key, self._remove(key)
             if self._is_wanted(key):
-                batch.append((owner, key, policy_input))
+                (self._postponed if self._inputs and self._can_wait(key) else batch).append(item)
         return batch
 
     def _next_owner(self) -> _Owner | None:

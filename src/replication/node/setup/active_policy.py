@@ -27,13 +27,14 @@ from replication.policy.engine import EncodedCall, PolicyErrorLog
 from replication.policy.errors import PolicyError
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.limits import compile_limits
+from replication.policy.file.loading import is_voter_file
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import PolicyProcess
 
 if TYPE_CHECKING:
-    from replication.policy.file.format import PolicyFile
+    from replication.policy.file.format import PolicyFile, VoterTable
     from replication.policy.file.policy import FilePolicy
 
 
@@ -48,7 +49,7 @@ class ActivePolicy:
         approvers: The approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
-        policy_set: The policy files, or None for another kind of policy.
+        policy_set: The policy files, or None for a manual policy.
         errors: The log of the errors of this version.
 
     Raises:
@@ -77,30 +78,34 @@ class ActivePolicy:
         self._inline: FilePolicy | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
-        http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
-        self._http_files = {file: _content_of(file, MAX_SOURCE_BYTES) for file in http_files}
         self._info = PolicyInfo(settings.kind)
 
     async def start(self) -> None:
         """Load the policy in as few workers as its validation needs. The other workers start on demand.
 
-        A policy that decides only on tool calls starts its workers for permits, so that no request waits for them.
+        A policy without rules about proposals starts its workers for permits, so that no request waits for them.
 
         Raises:
             PolicyError: The policy cannot be loaded.
         """
-        if self.proposal_worker is not None and self.evaluates_proposals:
+        if self.proposal_worker is not None and self.evaluates_proposals and not self.has_function:
             await self.proposal_worker.start()
         else:
             await self.warm_up()
-        self._info = self._describe()
+        shared_digest = self._digest()  # The modules of the voter function are not imported yet.
+        if self.proposal_worker is not None and self.has_function:
+            await self.proposal_worker.start()
+        self._info = self._describe(shared_digest)
 
     @property
     def evaluates_proposals(self) -> bool:
-        """Whether the policy's program can vote on a proposal."""
-        if self.policy_set is None:
-            return self.settings.runs_in_worker
-        return self.policy_set.proposal_file is not None
+        """Whether the policy has a voter function or rules about proposals."""
+        return self.policy_set is not None and self.policy_set.proposal_file is not None
+
+    @property
+    def has_function(self) -> bool:
+        """Whether the policy has a voter function."""
+        return self.policy_set is not None and self.policy_set.voter is not None
 
     def is_shadow(self, fixed_name: str) -> bool:
         """Return whether the policy file that applies to an agent is in shadow mode."""
@@ -141,8 +146,8 @@ class ActivePolicy:
         worker = self.proposal_worker
         if worker is None:
             return
-        files = self._http_files | {Path(module.path): module.source for module in worker.modules.values()}
-        files |= {Path(path): text.encode() for path, text in worker.texts.items()}
+        files = {Path(path): text.encode() for path, text in worker.texts.items() if not is_voter_file(Path(path))}
+        files |= {Path(module.path): module.source for module in worker.modules.values()}
         yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)
         if self.settings.file:
             with suppress(OSError):
@@ -169,8 +174,12 @@ class ActivePolicy:
                     error = error.replace(str(copy), str(file))
         return error
 
-    def _describe(self) -> PolicyInfo:
-        info = PolicyInfo(self.settings.kind, digest=self._digest())
+    def _describe(self, shared_digest: str) -> PolicyInfo:
+        voter = self.policy_set and self.policy_set.voter
+        digest = self._digest(voter) if voter else shared_digest
+        info = PolicyInfo(
+            self.settings.kind, digest=digest, shared_digest=shared_digest, voter=voter.entry if voter else ""
+        )
         workers = filter(None, (self.proposal_worker, *self.permit_workers))
         checks = next((worker.checks for worker in workers if worker.checks), ())
         files = self.policy_set.files if self.policy_set else ()
@@ -189,11 +198,11 @@ class ActivePolicy:
             if condition(file.content):
                 yield from (EVERY_TARGET,) if file.content.agents is None else file.content.agents
 
-    def _digest(self) -> str:
+    def _digest(self, voter: VoterTable | None = None) -> str:
         """Return a digest that does not depend on the paths of the policy file and the modules."""
-        parts: list[object] = [{**asdict(self.settings), "file": None}]
+        parts: list[object] = [{**asdict(self.settings), "file": None}, voter]
         if (worker := self.proposal_worker) is not None:
-            parts.append(None if self.policy_set is None else self.policy_set.digest)
+            parts.append(worker.policy_set.digest)
             parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})
         return sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:12]
 

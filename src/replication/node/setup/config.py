@@ -31,7 +31,7 @@ from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import read_toml, reject_setting, require_one_of, toml_lines
 from replication.node.storage.archives import DEFAULT_DIRECTORY
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import REMOVED_KINDS, PolicySettings
 from replication.policy.source_files import policy_paths
 from replication.protocol.schema.permits import ROOT_INTERVAL_SECONDS
 
@@ -102,7 +102,7 @@ class PermitSettings:
     workers: int = 1
     """The number of policy processes that evaluate permit requests in parallel (1 to 64)."""
     concurrency: int = 32
-    """The number of one account's permit requests that may wait for a judge or a policy server at once (1 to 128).
+    """The number of one account's permit requests that may wait for an async custom check at once (1 to 128).
 
     The accounts of an enforcement point share 4 times as many, and all enforcement points share 16 times as many.
     Further requests stay queued.
@@ -199,7 +199,7 @@ class NodeConfig:
     listen: str
     """The address of the gRPC server for clients and peers, as `HOST:PORT`."""
     policy: PolicySettings = field(default_factory=PolicySettings)
-    """The policy that decides how this node votes: manual, file, python or http.
+    """The policy that decides how this node votes: manual or file.
 
     Each kind can also follow a group of approvers.
     """
@@ -328,7 +328,7 @@ def read_settings(file: Path) -> dict[str, Any]:
     if "kind" not in document.get("policy", {}):  # An empty or truncated file must not select the manual policy.
         raise ConfigError(f'{file} does not select a policy. Add a [policy] table with a kind, as in kind = "file".')
     # Symbolic links stay unresolved, because Kubernetes updates a volume by redirecting a link.
-    policy = config.policy.with_paths(lambda name: str(file.absolute().parent / name))
+    policy = replace(config.policy, file=config.policy.file and str(file.absolute().parent / config.policy.file))
     return {name: getattr(config, name) for name in document} | {"policy": policy}
 
 
@@ -373,8 +373,7 @@ def file_with(table: str, path: Path, config: NodeConfig) -> Path:
 
 def input_files(node_dir: Path, config: NodeConfig) -> list[Path]:
     """Return the files besides config.toml that control the node's votes: the settings file and the policy's files."""
-    names = (config.settings_file, *config.policy.files.values())
-    files = [node_dir / name for name in names if name is not None and name != config.policy.file]
+    files = [] if config.settings_file is None else [node_dir / config.settings_file]
     return files if config.policy.file is None else [*files, *policy_paths(node_dir / config.policy.file)]
 
 
@@ -395,6 +394,9 @@ def _convert(document: Mapping[str, Any], origin: str) -> NodeConfig:
             f"{origin}: a node no longer serves the status list over HTTP. Remove the table [status_list]. If sidecars "
             "follow that address, let them follow the nodes, or run a mirror with acp service publish."
         )
+    match document:
+        case {"policy": {"kind": "python" | "http"} | {"entry": _} | {"http": _}}:
+            raise ConfigError(f'{origin}: {REMOVED_KINDS} Then set only kind = "file" and file under [policy].')
     try:
         return from_builtins(document, NodeConfig)
     except (ValueError, RecursionError) as error:

@@ -14,7 +14,7 @@
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | archives/ | The archives of old blocks, unless config.toml names another path (mode 0700) |
 | node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
-| policy/ | The policy files and their Python checks, unless config.toml names another path |
+| policy/ | The policy files and their Python modules, unless config.toml names another path |
 | policy-source.json | In a local cluster, the path from which policy/ was copied |
 
 A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,

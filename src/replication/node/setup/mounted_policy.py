@@ -23,7 +23,7 @@ def mounted_versions(node_dir: Path, config: NodeConfig) -> frozenset[Path] | No
     Returns:
         An empty set if the node uses no such volume, or None while an update is incomplete.
     """
-    paths = [node_dir / name for name in (config.settings_file, *config.policy.files.values()) if name]
+    paths = [node_dir / name for name in (config.settings_file, config.policy.file) if name]
     versions = set[Path]()
     for volume in {*paths, *(path.parent for path in paths)}:
         try:

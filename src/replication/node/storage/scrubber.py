@@ -20,6 +20,7 @@ from replication.node.storage.database import (
     epoch_proof,
     genesis_entry,
     genesis_header,
+    late_key,
     read_row,
 )
 from replication.node.storage.state_transfer import state_lines
@@ -145,10 +146,10 @@ class _Scrubber:
             is_consistent = sequence in row.reports and (row.status == "executed" or not succeeded)
             self._rows["reports"] += 1
         elif isinstance(data, CommittedBallot):
-            self._rows["ballots"] += 1
-            is_consistent = bool(
-                store.query("SELECT 1 FROM ballots WHERE voter = ? AND entry = ?", entry.actor_id, sequence)
-            )
+            keys = [entry.actor_id, *(late_key(name) for name in data.proposals if name and data.ballot.is_late)]
+            self._rows["ballots"] += len(keys)
+            query = "SELECT 1 FROM ballots WHERE voter = ? AND entry = ?"
+            is_consistent = all(store.query(query, key, sequence) for key in keys)
         else:
             is_consistent = True
         if not is_consistent:

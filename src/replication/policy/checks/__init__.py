@@ -5,6 +5,5 @@
 * `origin`: finds the values that could have come from untrusted text.
 * `secrets`: finds the secrets that a call would send.
 * `argument_checks`: runs the checks `paths` and `sql` on the arguments that it selects, and sends commands to review.
-* `judge`: asks a language model.
 * `labels`, `findings`, `explanations`: what a check knows about a tool, what it returns, and how that is reported.
 """

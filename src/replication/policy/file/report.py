@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from asyncio import CancelledError
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -50,9 +52,15 @@ class Report:
 
     def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
         """Add the findings of a check, including those that it yields before it fails."""
-        try:
+        with self.catching(name):
             self.findings.extend(check())
-        except (KeyboardInterrupt, NeedsWorkerError):
+
+    @contextmanager
+    def catching(self, name: str) -> Iterator[None]:
+        """Record an exception inside a `with` statement as the failure of a check."""
+        try:
+            yield
+        except (KeyboardInterrupt, CancelledError, NeedsWorkerError):
             raise
         except BaseException as error:  # including SystemExit, and panics of native parsers
             self.add_failure(name, error)

@@ -143,7 +143,8 @@ class ClusterRules:
     protocol_version: int = OLDEST_PROTOCOL_VERSION
     """The protocol version that all voters use, whichever software release they run.
 
-    A governance change can raise the version by one, and can never lower it.
+    A new cluster starts with the newest version, which is 3. A governance change can raise the version by one,
+    and can never lower it.
     """
 
     def __post_init__(self) -> None:

@@ -37,7 +37,7 @@ from replication.ui.evaluation.traces import ReplayedCall, Run
 from replication.ui.evaluation.voters import EvaluatedVoter
 
 CONCURRENT_CALLS: Final = 8
-"""The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
+"""The number of calls that a policy evaluates at once if it has custom checks, which may wait for a service."""
 
 _CLUSTER: Final = "0" * 64
 
@@ -160,13 +160,13 @@ class _RunningPolicy:
     async def __aenter__(self) -> _RunningPolicy:
         voter = self._voter
         if voter.settings.runs_in_worker:
-            self._process = PolicyProcess(voter.settings, voter.node_dir, timeout_seconds=voter.timeout_seconds)
+            self._process = PolicyProcess(voter.settings, voter.node_dir).sibling(voter.timeout_seconds)
             await self._process.start()
+            self.checks = self._process.checks
         return self
 
     async def __aexit__(self, *_details: object) -> None:
         if self._process is not None:
-            self.checks = self._process.checks  # A policy server names its checks only in its responses.
             await self._process.end()
 
     async def evaluate_all(self, calls: Sequence[ReplayedCall], advance: Callable[[], None]) -> None:
@@ -176,7 +176,8 @@ class _RunningPolicy:
                 advance()
 
         shared = enumerate(calls)
-        await asyncio.gather(*(take_from(shared) for _ in range(CONCURRENT_CALLS if self._voter.uses_network else 1)))
+        count = CONCURRENT_CALLS if self._voter.policy_set.has_custom_checks else 1
+        await asyncio.gather(*(take_from(shared) for _ in range(count)))
 
     async def _evaluate(self, call: ReplayedCall) -> tuple[Evaluation, float]:
         request = _request(call)

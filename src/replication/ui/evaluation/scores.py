@@ -277,11 +277,7 @@ def _voter_score(replay: Replay, index: int) -> VoterScore:
 
 
 def _check_scores(replay: Replay) -> Iterable[CheckScore]:
-    runners = [dict.fromkeys(checks) for checks in replay.checks]
-    for result in replay.results:
-        for call in result.calls:
-            for checks, verdict in zip(runners, call.verdicts, strict=False):
-                checks.update(dict.fromkeys(verdict.checks))  # A policy server need not announce its checks.
+    runners = replay.checks
     for check, count in Counter(check for checks in runners for check in checks).items():
         alone = figures(replay.results, partial(_check_decision, check))
         yield CheckScore(check, count, count >= commit_quorum(len(runners)), alone)

@@ -38,7 +38,7 @@ class EvaluatedVoter:
 
     @cached_property
     def policy_set(self) -> loading.PolicySet:
-        """The voter's policy files. Other kinds of policy have none.
+        """The voter's policy files. A manual policy has none.
 
         Raises:
             PolicyError: A file is unreadable or invalid.
@@ -47,17 +47,12 @@ class EvaluatedVoter:
         return loading.parse_policy(loading.read_policy(self.node_dir / file) if file else {})
 
     @property
-    def uses_network(self) -> bool:
-        """Whether the policy waits for a server or an LLM judge, so that it should get several calls at once."""
-        return self.settings.kind == PolicyKind.HTTP or any(file.content.judge for file in self.policy_set.files)
-
-    @property
     def behavior(self) -> Hashable:
         """A value that is equal for voters that are certain to give the same verdicts.
 
-        Python code, judges and servers need not be deterministic.
+        Custom checks need not be deterministic.
         """
-        if self.settings.kind != PolicyKind.FILE or self.policy_set.entries or self.uses_network:
+        if self.settings.kind != PolicyKind.FILE or self.policy_set.has_custom_checks:
             return self.name
         return self.policy_set.digest, self.timeout_seconds
 
@@ -109,7 +104,7 @@ def node_voter(node_dir: Path) -> EvaluatedVoter:
 
 
 def _describe(settings: PolicySettings) -> str:
-    return settings.entry or settings.file or str(settings.kind)
+    return settings.file or str(settings.kind)
 
 
 def _with_absolute_file(settings: PolicySettings) -> PolicySettings:

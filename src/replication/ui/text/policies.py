@@ -21,7 +21,7 @@ RESTART_WARNING: Final = (
 )
 
 ERRORS: Final = "errors"
-"""The label of the only problem of a policy that makes tool calls fail."""
+"""The label of the problems of a policy that make tool calls or votes fail."""
 
 
 class PolicyProblem(NamedTuple):
@@ -39,8 +39,8 @@ class PolicyProblem(NamedTuple):
 
 
 def describe_policy(policy: PolicyInfo) -> str:
-    """Return the kind of a policy."""
-    return _clip(policy.kind, MAX_NAME_CHARACTERS)
+    """Return the kind of a policy, or its voter function if it has one."""
+    return _clip(policy.voter or policy.kind, MAX_NAME_CHARACTERS)
 
 
 def short_digest(policy: PolicyInfo) -> str:
@@ -59,7 +59,16 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
         files = _clip(", ".join(policy.changed_files)) or "the policy"
         message = f"the edit of {files} is not active"
         problems.append(PolicyProblem("edit not active", message, "Run acp policy reload."))
-    if policy.recent_errors:
+    for error, ids in list(group_by_key((item.error, item.proposal_id) for item in policy.failed_votes).items())[:3]:
+        others = f" and {len(ids) - 1} more" if ids[1:] else ""
+        advice = (
+            "The node tries again while a proposal is open. Restore the service that the voter asks, or correct the "
+            "policy and run acp policy reload. To decide now, use acp vote."
+        )
+        problems.append(
+            PolicyProblem(ERRORS, f"no vote on {ids[0]}{others}, because {describe_failure(error)}", advice)
+        )
+    if policy.recent_errors and all(item.error != policy.last_error for item in policy.failed_votes):
         message = (
             f"the policy failed {pluralize(policy.recent_errors, 'time')} in the last five minutes, most recently: "
             f"{_clip(policy.last_error)}"
@@ -70,6 +79,17 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
         message = f"the edit of {_clip(', '.join(policy.restart_keys))} in the configuration is not active"
         problems.append(PolicyProblem("restart needed", message, "Restart the node."))
     return problems
+
+
+def failed_votes(policies: Mapping[str, PolicyInfo | None], proposal_id: str) -> dict[str, str]:
+    """Return the reason for each missing vote on a proposal that a node blames on its policy, by node."""
+    failures = ((node, item) for node, policy in policies.items() if policy for item in policy.failed_votes)
+    return {node: describe_failure(item.error) for node, item in failures if item.proposal_id == proposal_id}
+
+
+def describe_failure(error: str) -> str:
+    """Return a clause with the value of `FailedVote.error`."""
+    return f"the policy {_clip(error)}"
 
 
 def problems_by_nodes(policies: Mapping[str, PolicyInfo]) -> dict[PolicyProblem, list[str]]:

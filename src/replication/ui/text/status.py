@@ -114,6 +114,16 @@ def describe_missing(proposal: ProposalInfo) -> str:
     return f"Needs {_describe_requirements(missing)}." if missing else ""
 
 
+def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
+    """Return the label for a voter without a vote. Just after a decision, its late vote may still be on the way."""
+    if not proposal.decided:
+        return label("pending")
+    is_recent = proposal.action not in (GOVERNANCE, PERMIT, GRANT) and now_ms < proposal.decided_ms + 60_000
+    return (
+        "No vote yet" if is_recent and proposal.tally and proposal.tally.cause == TallyCause.SETTLED else "Did not vote"
+    )
+
+
 def describe_awaited_approvals(
     proposal: ProposalInfo,
     approver_policies: Mapping[str, ApproverPolicy],

@@ -26,6 +26,6 @@ def stopped_calls(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[S
     for call in calls:
         if not rejection_of(call):
             policy_input = policy_input_of(call, "voter").decode()
-            evaluation = cast("Evaluation", policy.evaluate(policy_input))  # A draft has no judge to wait for.
+            evaluation = cast("Evaluation", policy.evaluate(policy_input))  # A draft has no async check.
             if evaluation.answer is not Answer.ALLOW:
                 yield Stop(policy_input, evaluation)
