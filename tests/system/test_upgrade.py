@@ -20,7 +20,7 @@ from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.api.client import ClientConfig, wait_until_ready
 from replication.api.messages import Decision
 from replication.cli.common.main import ExitCode
-from replication.errors import VerificationError
+from replication.protocol.errors import UpgradeNeededError
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.cluster
@@ -31,8 +31,7 @@ NEXT = PROTOCOL_VERSION + 1
 NEXT_RELEASE = [
     ("_util/limits.py", "\nPROTOCOL_VERSION: Final = ", "1 + "),
     # A new field: each vote has a confidence.
-    ("protocol/schema/records.py", '    requested_by: RequestedBy = ""\n    height: Number = 0\n',
-     "    confidence: Number = 0\n"),
+    ("protocol/schema/records.py", "    late: bool = False\n", "    confidence: Number = 0\n"),
     ("node/core/local_voter.py", "def _record_vote(self, vote: Vote) -> None:\n",
      f"        if self._application.epoch.rules.protocol_version >= {NEXT}:\n"
      "            vote = replace(vote, confidence=90)\n"),
@@ -152,5 +151,5 @@ def test_rolling_upgrade_loses_no_decisions(releases: list[dict[str, str]], tmp_
     assert b'"confidence":90' in content
     assert b'"type":"greeting"' in content
     subprocess.run([*ACP, "verify", export, "--genesis", cluster.directory / "genesis.json"], env=new, check=True)
-    with pytest.raises(VerificationError):  # The old verifier must reject records that it cannot parse.
+    with pytest.raises(UpgradeNeededError):  # The old verifier cannot parse the new records, which are valid.
         verify_export(lines, cluster.genesis)

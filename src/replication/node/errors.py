@@ -13,13 +13,6 @@ from replication.errors import (
 )
 
 
-class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
-    """The cluster has switched to a protocol version that this release does not support, so the node stopped.
-
-    Install a newer release and restart the node. The node's data is intact.
-    """
-
-
 class UnhandledMessageError(PeerError, reason="INTERNAL_RULE_ERROR"):
     """A message from a peer raised an unexpected exception instead of failing validation.
 

@@ -9,6 +9,14 @@ from replication.errors import (
 )
 
 
+class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
+    """The cluster uses a protocol version that this release does not support.
+
+    Install a newer release, and then restart the node or repeat the verification. A node that stops with this error has
+    intact data. A verifier that raises it has found the input neither valid nor invalid, so do not act on the input.
+    """
+
+
 class KeyRefusedError(OperatorError, ValueError, reason="KEY_REFUSED"):
     """An Ed25519 public key is malformed or weak, so it cannot be registered.
 

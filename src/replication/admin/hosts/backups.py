@@ -78,7 +78,7 @@ from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.genesis import Genesis, parse_genesis
+from replication.protocol.schema.genesis import Genesis, parse_genesis, require_protocol
 from replication.protocol.schema.records import Block, QuorumCertificate
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
@@ -406,6 +406,7 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
         application = VotingApplication(store.state)
         replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
         for number in range(store.state.height + 1, height + 1):
+            require_protocol(store.state.epoch.rules.protocol_version)
             block, certificate = (stream.readline(MAX_LINE_BYTES) for _ in range(2))
             if not certificate.endswith(b"\n"):
                 raise BackupError(f"Backup {file} is truncated at block {number} of {height}.")

@@ -36,6 +36,7 @@ from replication.node.storage.proofs import certificate_of
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.genesis import require_protocol
 from replication.protocol.schema.records import (
     AuditEventType,
     Block,
@@ -85,6 +86,8 @@ class ArchivedProposal:
                     is_mentioned = self._read(archive.path)
                     tally = self._complete_tally()
             except (OSError, VerificationError) as error:
+                last_epoch = self._epochs.epochs[sum(header.height < archive.last for header in self._epochs.ends)]
+                require_protocol(last_epoch.rules.protocol_version)
                 note(f"warning: {error}")
                 continue
             covered = archive.last

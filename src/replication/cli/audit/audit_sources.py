@@ -86,10 +86,15 @@ async def load_from_cluster(
 
     Raises:
         ResponseError: The node returned invalid entries.
+        UpgradeNeededError: The cluster uses a protocol version that this release does not support.
     """
     genesis = client.epoch_chain().genesis
     node = (await client.status()).node_id
     head = await client.audit_head(node=node)
+    try:
+        epoch = await client.epoch(node=node)
+    finally:  # A later epoch proof of a newer protocol may not parse.
+        client.epoch_chain().require_supported()
     start = max(0, head.audit_size - last)
     entries = []
     for event_type in HISTORY_EVENT_TYPES:
@@ -105,7 +110,6 @@ async def load_from_cluster(
     for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
         with suppress(NotFoundError):  # Its tally is in a gap.
             missing[name] = (await client.get_proposal(name, node=node)).missing
-    epoch = await client.epoch(node=node)
     return ReportInput(
         name=genesis.name,
         cluster_id=genesis.cluster,

@@ -11,6 +11,7 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, progress_bar, result_line, table
 from replication.errors import DataLossError, RemoteError, ResponseError
+from replication.protocol.errors import UpgradeNeededError
 from replication.protocol.verify.copies import LogCopy
 
 
@@ -21,7 +22,7 @@ class NodeReport:
     voter: str
     entries: int
     head: str
-    result: Literal["valid", "behind", "unreachable", "invalid", "conflict"] = "valid"
+    result: Literal["valid", "behind", "unreachable", "newer", "invalid", "conflict"] = "valid"
     first_bad_entry: int | None = None
     detail: str = ""
 
@@ -46,7 +47,7 @@ def verify(options: ConnectionOptions) -> CommandResult:
         for voter in (voter for voter in copies if voter in claimed):
             try:
                 _fetch(client, voter, copies[voter], claimed[voter])
-            except (RemoteError, ResponseError) as error:
+            except (RemoteError, ResponseError, UpgradeNeededError) as error:
                 errors[voter] = error
     # The log grows while the copies are fetched, so a node is behind only if it lacks entries from before the start.
     expected = max(min(copy.size, claimed.get(voter, 0)) for voter, copy in copies.items())
@@ -55,6 +56,10 @@ def verify(options: ConnectionOptions) -> CommandResult:
     is_corrupt = any(report.first_bad_entry is not None for report in reports)
     is_valid = count > 0 and not is_corrupt
     conclusion = f"{count} of {len(reports)} copies of the audit log are valid"
+    if newer := [report.voter for report in reports if report.result == "newer"]:
+        if not is_corrupt:  # The newer protocol of the other copies must not hide a forgery.
+            raise errors[newer[0]]
+        conclusion = f"This release is too old to verify the copies of {', '.join(newer)}"
     rows = ((item.voter, item.entries or "", item.head[:12], item.result, item.detail) for item in reports)
     return CommandResult(
         {"valid": is_valid, "nodes": reports},
@@ -104,7 +109,9 @@ def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, 
         detail = f"The node cannot read entry {copy.size} or a later entry: {error}"
         return replace(report, result="invalid", first_bad_entry=copy.size, detail=detail)
     if error is not None:
-        return replace(report, result="unreachable", detail=str(error))
+        return replace(
+            report, result="newer" if isinstance(error, UpgradeNeededError) else "unreachable", detail=str(error)
+        )
     if copy.size < expected_size:
         return replace(report, result="behind", detail=f"The copy is valid, but the log has {expected_size} entries.")
     return replace(report, detail=f"Verified after archived block {copy.checkpoint}." if copy.checkpoint else "")

@@ -13,8 +13,6 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication._util.codec import decode, normalize_text_file
-from replication._util.errors import MalformedError
 from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines
 from replication.cli.common.options import (
     DirectoryOption,
@@ -34,7 +32,7 @@ from replication.protocol.verify.certificate import (
     DecisionCertificate,
     verify_certificate,
 )
-from replication.protocol.verify.epochs import EpochChain, EpochsFile
+from replication.protocol.verify.epochs import EpochChain, EpochsFile, upgrade_if_newer
 from replication.protocol.verify.errors import read
 from replication.protocol.verify.export import ExportChain, ExportReport, is_export, verify_export
 from replication.protocol.verify.permits import PermitAudit
@@ -97,7 +95,8 @@ def verify(
         return _export_result(verify_export(chain([first], lines), trusted, known_epochs))
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
-        return audit_report(read(content, PermitAudit), trusted, known_epochs)
+        with upgrade_if_newer(content, trusted, known_epochs):
+            return audit_report(read(content, PermitAudit), trusted, known_epochs)
     report = verify_certificate(content, trusted, known_epochs)
     return CommandResult(
         {"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *render_certificate(report)
@@ -187,13 +186,11 @@ def load_epochs(path: Path, trusted: Genesis) -> EpochChain:
     epoch_chain = EpochChain(trusted)
     if path.is_dir():
         path /= file_name("epochs", read_head((path / HEAD_FILE).read_bytes()).epochs)
-    try:
-        lines = read_lines(path)
-        raw = normalize_text_file(join_chunks(lines, MAX_CERTIFICATE_BYTES))
-        source: EpochsFile | DecisionCertificate = decode(raw, EpochsFile | DecisionCertificate)  # type: ignore[arg-type]
-    except MalformedError as error:
-        raise VerificationError(f"Cannot read epoch proofs from {path}: {error}") from error
-    epoch_chain.follow(source.proofs if isinstance(source, EpochsFile) else source.epochs)
+    raw = join_chunks(read_lines(path), MAX_CERTIFICATE_BYTES)
+    with upgrade_if_newer(raw, trusted):
+        prefix = f"Cannot read epoch proofs from {path}: "
+        source: EpochsFile | DecisionCertificate = read(raw, EpochsFile | DecisionCertificate, prefix)  # type: ignore[arg-type]
+        epoch_chain.follow(source.proofs if isinstance(source, EpochsFile) else source.epochs)
     return epoch_chain
 
 

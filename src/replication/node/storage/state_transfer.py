@@ -106,11 +106,13 @@ class Installer:
 
         Raises:
             VerificationError: A line is missing, malformed or forged.
+            UpgradeNeededError: The state is from a protocol version that this release does not support.
             StorageError: The database cannot be written.
         """
         with self._store.maintenance() as connection:
             for raw in lines:
                 require(not self.is_complete, "further lines follow the state of the checkpoint")
+                self._verifier.epoch_chain.require_supported(self._known)
                 try:
                     self._insert(connection, self._verifier.read(raw))
                 except (sqlite3.IntegrityError, MalformedError, ValueError, OverflowError) as error:

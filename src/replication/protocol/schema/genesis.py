@@ -16,8 +16,9 @@ from typing import Final
 from replication._util.addresses import split_address
 from replication._util.codec import Digest, Number, TaggedStruct, decode_pretty, encode_pretty
 from replication._util.errors import MalformedError
+from replication._util.limits import PROTOCOL_VERSION
 from replication.protocol.crypto.pki import check_ca
-from replication.protocol.errors import CertificateError, GenesisError
+from replication.protocol.errors import CertificateError, GenesisError, UpgradeNeededError
 from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.status_list import EMPTY, Approver, Hold, StatusList
@@ -27,6 +28,9 @@ MAX_NAME_LENGTH: Final = 64
 
 _OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?"|^    "protocol_version": 1\b', re.MULTILINE)
 """The type tags of release 0.1, and the protocol version of releases 0.2 and 0.3."""
+
+_VERSION: Final = re.compile(rb'^    "protocol_version": (\d{1,5})\b', re.MULTILINE)
+"""The protocol version, which must be found even in a file that this release cannot parse."""
 
 
 class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
@@ -116,6 +120,21 @@ class Genesis:
         return self.document.ca_certificate.encode()
 
 
+def require_protocol(version: int) -> None:
+    """Raise `UpgradeNeededError` if a protocol version is newer than this release supports.
+
+    A node or verifier that continued would reject valid blocks, or execute them by the wrong rules (PROTOCOL.md §10).
+    The version must come from a trusted genesis file or a committed change of the voting rules. Otherwise a forger
+    could hide an invalid file behind this error.
+    """
+    if version > PROTOCOL_VERSION:
+        raise UpgradeNeededError(
+            f"The cluster uses protocol version {version}, but this release supports only versions up to "
+            f"{PROTOCOL_VERSION}. Install the newer release, and then restart the node or repeat the command. This is "
+            "no sign of damaged data."
+        )
+
+
 def parse_genesis(raw: bytes) -> Genesis:
     """Parse and validate the contents of a genesis file.
 
@@ -128,6 +147,7 @@ def parse_genesis(raw: bytes) -> Genesis:
     Raises:
         GenesisError: The file is malformed, has an obsolete format, or contains an invalid key, proof of possession or
             voting rule.
+        UpgradeNeededError: The file states a newer protocol version, and this release cannot read it.
     """
     if _OBSOLETE_FORMAT.search(raw):
         raise GenesisError(
@@ -150,6 +170,7 @@ def parse_genesis(raw: bytes) -> Genesis:
         # The validity period is not checked, because audit logs are verified long after the CA has expired.
         check_ca(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:
+        require_protocol(max(map(int, _VERSION.findall(raw)), default=0))
         raise GenesisError(
             f"{error}. Correct the genesis file, or the options and voting rules from which you create it."
         ) from error

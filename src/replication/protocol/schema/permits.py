@@ -78,7 +78,7 @@ MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
 
 RESERVED_TOOL: Final = "acp.connect"
-"""The name that no tool can have, because release 0.4 requested network connections under it (PROTOCOL.md §17.14)."""
+"""The name that no tool can have, because release 0.4 requested network connections under it (PROTOCOL.md §17.16)."""
 
 ROOT_INTERVAL_SECONDS: Final = 3600
 """The longest time for which a voter collects verdicts before it commits their Merkle root to the audit log."""

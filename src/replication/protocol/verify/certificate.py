@@ -35,7 +35,7 @@ from replication.protocol.schema.records import (
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.verify.calls import check_call, check_call_end, check_call_evidence
 from replication.protocol.verify.devices import check_statement
-from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion
+from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion, upgrade_if_newer
 from replication.protocol.verify.equivocation import check_equivocation_proof
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.grants import check_grant
@@ -158,26 +158,29 @@ def verify_certificate(raw: bytes | str, genesis: Genesis, known: EpochChain | N
 
     Raises:
         VerificationError: The certificate is malformed, forged or from another cluster.
+        OperatorError: The certificate does not verify, but proves a newer protocol version (`UPGRADE_NEEDED`).
     """
     data = raw.encode() if isinstance(raw, str) else raw
     require(
         len(data) <= MAX_CERTIFICATE_BYTES,
         f"a decision certificate must be at most {MAX_CERTIFICATE_BYTES} bytes, got {len(data)}",
     )
-    try:
-        certificate = read(data, DecisionCertificate)
-    except VerificationError:
-        # Checked only after decoding fails: evidence may contain any key, and an agent that is quoted in the evidence
-        # must not be able to invalidate the decision about itself.
-        hint = "the file is a DSSE envelope for other tools; fetch the decision certificate without --format dsse"
-        require(b'"payloadType":' not in data, hint)
-        raise
-    require(
-        certificate.cluster == genesis.cluster, "the decision certificate is from another cluster than the genesis file"
-    )
-    epoch_chain = EpochChain(genesis)
-    epoch_chain.follow(certificate.epochs)
-    report = _verify_decision(certificate, epoch_chain)
+    with upgrade_if_newer(data, genesis, known):
+        try:
+            certificate = read(data, DecisionCertificate)
+        except VerificationError:
+            # Checked only after decoding fails: evidence may contain any key, and an agent that is quoted in the
+            # evidence must not be able to invalidate the decision about itself.
+            hint = "the file is a DSSE envelope for other tools; fetch the decision certificate without --format dsse"
+            require(b'"payloadType":' not in data, hint)
+            raise
+        require(
+            certificate.cluster == genesis.cluster,
+            "the decision certificate is from another cluster than the genesis file",
+        )
+        epoch_chain = EpochChain(genesis)
+        epoch_chain.follow(certificate.epochs)
+        report = _verify_decision(certificate, epoch_chain)
     if known is not None:
         known.learn(epoch_chain)
         known.check_commit(certificate.commit)
@@ -269,6 +272,7 @@ def _verified_votes(
         vote = proof.item
         voter = proof.signed.signer
         require(vote.proposal == tally.proposal, f"a vote of {voter!r:.80} is for another proposal")
+        require(not vote.late, f"the vote of {voter!r:.80} is a late vote, which no tally counts")
         _check_signed_item(proof, voter, epoch_chain, f"the vote of {voter!r:.80}")
         since = proof.signed.record.epoch
         require(

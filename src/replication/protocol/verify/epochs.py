@@ -11,11 +11,15 @@ seen, and rejects any block beyond the known end of an epoch as well as any alte
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from replication._util.codec import Digest, Number, TaggedStruct, cached, decode, digest_of, encode
+from msgspec import DecodeError, Raw, json
+
+from replication._util.codec import Digest, Number, TaggedStruct, cached, decode, digest_of, encode, normalize_text_file
 from replication._util.errors import MalformedError
+from replication._util.limits import PROTOCOL_VERSION
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import root_from_path
 from replication.protocol.schema.epochs import (
@@ -32,7 +36,7 @@ from replication.protocol.schema.epochs import (
     admit,
     read_checkpoint,
 )
-from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.genesis import Genesis, require_protocol
 from replication.protocol.schema.records import (
     ApprovedChange,
     AuditEventType,
@@ -67,13 +71,13 @@ class EpochProof(TaggedStruct, frozen=True, tag="epochproof"):
         return read_checkpoint(bytes(data.change)) if isinstance(data, ApprovedChange) else None
 
 
-def read_epoch_proofs(raws: Iterable[bytes]) -> tuple[EpochProof, ...]:
-    """Parse epoch proofs without verifying them.
+def read_epoch_proofs(raws: Iterable[bytes]) -> Iterator[EpochProof]:
+    """Parse epoch proofs one at a time, without verifying them. A newer protocol's proof must not hide earlier ones.
 
     Raises:
         VerificationError: A proof is malformed.
     """
-    return tuple(read(raw, EpochProof, "epochs: ") for raw in raws)
+    return (read(raw, EpochProof, "epochs: ") for raw in raws)
 
 
 class EpochsFile(TaggedStruct, frozen=True, tag="epochs"):
@@ -165,7 +169,7 @@ class EpochChain:
         begun = (index for index, end in enumerate(self.ends, 1) if end.time_ms < time_ms)
         return self.epochs[max(begun, default=0)]
 
-    def follow(self, proofs: tuple[EpochProof, ...]) -> None:
+    def follow(self, proofs: Iterable[EpochProof]) -> None:
         """Verify consecutive epoch proofs and append them to the chain.
 
         Raises:
@@ -215,6 +219,17 @@ class EpochChain:
         self.ends += other.ends[known:proven]
         self.proofs += other.proofs[known:]
         return proven > known
+
+    def require_supported(self, known: EpochChain | None = None) -> None:
+        """Check that this release supports the protocol version of the latest epoch.
+
+        Raises:
+            OperatorError: The version is newer (`UPGRADE_NEEDED`).
+            VerificationError: The version is newer, but `known` shows that retired keys have signed the chain.
+        """
+        if self.latest.rules.protocol_version > PROTOCOL_VERSION:
+            (known or self).copy().learn(self)
+            require_protocol(self.latest.rules.protocol_version)
 
     def check_proof(self, proof: EpochProof) -> Header:
         """Verify that the entry of a proof was committed, and return the header of its block.
@@ -301,6 +316,25 @@ class EpochChain:
         between = (epoch.number for epoch in self.epochs if since < epoch.number <= until)
         keys = {self.at(number).key(voter) for number in (since, *between)}
         return len(keys) == 1 and None not in keys
+
+
+@contextmanager
+def upgrade_if_newer(raw: bytes, genesis: Genesis, known: EpochChain | None = None) -> Iterator[None]:
+    """Replace a `VerificationError` with `UpgradeNeededError` if the file `raw` proves a newer protocol version.
+
+    The rest of such a file may not parse, so only its epoch proofs are read, for as long as they verify. The proof that
+    activates a version was written under the previous one, so it always parses.
+    """
+    try:
+        yield
+    except VerificationError:
+        chain = EpochChain(genesis)
+        with suppress(VerificationError, DecodeError, ValueError, RecursionError):
+            fields = json.decode(normalize_text_file(raw), type=dict[str, Raw])
+            proofs = json.decode(fields.get("epochs", fields.get("proofs", b"[]")), type=list[Raw])
+            chain.follow(read_epoch_proofs(map(bytes, proofs)))
+        chain.require_supported(known)
+        raise
 
 
 def check_inclusion(entry: Entry, index: int, size: int, path: tuple[str, ...], header: Header) -> None:

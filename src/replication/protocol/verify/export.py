@@ -17,7 +17,7 @@ from replication._util.codec import Digest, Number, TaggedStruct
 from replication._util.limits import MAX_LINE_BYTES
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import merkle_root
-from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.genesis import Genesis, require_protocol
 from replication.protocol.schema.records import (
     GENESIS_PARENT,
     ClusterCreated,
@@ -104,6 +104,7 @@ def verify_export(lines: Iterable[bytes], genesis: Genesis, known: EpochChain | 
 
     Raises:
         VerificationError: The export is malformed, forged, incomplete or from another cluster.
+        OperatorError: The export reaches a protocol version that this release does not support (`UPGRADE_NEEDED`).
     """
     return ExportChain(known or EpochChain(genesis)).add(lines)
 
@@ -126,6 +127,7 @@ class ExportChain:
 
         Raises:
             VerificationError: An export is invalid, or does not continue the chain.
+            UpgradeNeededError: An export reaches a protocol version that this release does not support.
         """
         lines = iter(lines)
         report = self._add_one(_read(next(lines, b""), Export), lines)
@@ -172,6 +174,7 @@ def _verify_one(
     _link(header, known, hashes)
     observe(header, ())
     for line in islice(lines, max(0, first.height - first.checkpoint)):
+        require_protocol(replay.epoch.rules.protocol_version)
         height = header.height + 1
         try:
             block = _read(line, ExportedBlock)
@@ -201,6 +204,7 @@ def _link(header: Header, known: EpochChain, hashes: dict[int, str]) -> None:
 
 
 def _start_at_genesis(lines: Iterator[bytes], genesis: Genesis) -> tuple[AuditLogReplay, Header]:
+    require_protocol(genesis.epoch.rules.protocol_version)
     block = _read(next(lines, b""), ExportedBlock)
     header = block.header
     if header is None or block.commit is not None:
@@ -222,6 +226,7 @@ def _start_at_checkpoint(lines: Iterator[bytes], known: EpochChain) -> tuple[Aud
     verifier = StateVerifier(known.genesis)
     state = []
     while not verifier.is_complete:
+        verifier.epoch_chain.require_supported(known)
         state.append(verifier.read(next(lines, b"")))
     known.learn(verifier.epoch_chain)
     known.check_block(verifier.decision.commit.record.header)

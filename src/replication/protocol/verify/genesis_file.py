@@ -30,6 +30,7 @@ def load_genesis(path: str | os.PathLike[str]) -> Genesis:
 
     Raises:
         GenesisError: The file is unreadable or invalid. The message starts with the path.
+        OperatorError: The file has a newer protocol version, and this release cannot read it (`UPGRADE_NEEDED`).
     """
     raw = read_file(path, MAX_GENESIS_BYTES, GenesisError)
     with prefix_errors(path):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from replication._util.codec import CanonicalStruct, Name, Number, TaggedStruct
-from replication.errors import VerificationError
+from replication.errors import OperatorError, VerificationError
 from replication.protocol.crypto.merkle import root_from_path
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
@@ -127,7 +127,10 @@ def check_recent_decision(certificate: str, genesis: Genesis, voters: Epoch) -> 
     Raises:
         VerificationError: The certificate is invalid, or too few current voters have signed it.
     """
-    report = verify_certificate(certificate, genesis)
+    try:
+        report = verify_certificate(certificate, genesis)
+    except OperatorError as error:  # The protocol is newer, but the answer of another voter may still verify.
+        raise VerificationError(str(error)) from error
     # Retired keys could forge a decision in their old epoch, but no correct current voter would have signed it.
     statements = read(certificate.encode(), DecisionCertificate).commit.statements
     present = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in statements)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from replication._util.grouping import group_by_key
 from replication.api.client import AsyncClient
 from replication.api.messages import EntryPage, GetCertificateRequest, ListEntriesRequest
-from replication.errors import UnavailableError, VerificationError
+from replication.errors import OperatorError, UnavailableError, VerificationError
 from replication.protocol.schema.records import AuditEventType, Proposal
 from replication.protocol.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.protocol.verify.errors import read
@@ -125,8 +125,9 @@ async def _fetch_decision(panel: VoterPanel, tally: _TallyId) -> VerifiedDecisio
     """Return a tally's decision from any valid decision certificate. All voters are asked, so none can delay it."""
     certificates = await panel.ask(lambda voter: panel.call(voter, GetCertificateRequest(tally.proposal_id)))
     for certificate in certificates.values():
-        with suppress(VerificationError):
+        with suppress(VerificationError, OperatorError):  # A newer protocol is reported below.
             report = verify_certificate(certificate.text, panel.epochs.genesis, panel.epochs)
             if report.entry_hash == tally.hash:
                 return VerifiedDecision(read(certificate.text.encode(), DecisionCertificate).proposal.item, report)
+    panel.epochs.require_supported()
     raise UnavailableError(f"No voter sent a valid decision certificate of {tally.proposal_id}. Check acp status.")

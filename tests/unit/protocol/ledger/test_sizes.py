@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 ROUNDS = 12
 CLIENT = "c" * 64
-RULES = replace(OPEN_ENDED, max_active_proposals=10_000, allow_vote_change=True)
+RULES = replace(OPEN_ENDED, max_active_proposals=10_000, allow_vote_change=True, protocol_version=3)
 
 
 @pytest.fixture
@@ -107,6 +107,15 @@ def changed_votes(builder: LedgerBuilder, length: int) -> None:
     builder.block(builder.batch(item), *(builder.ballot(item.proposer, vote) for vote in votes))
 
 
+def late_votes(builder: LedgerBuilder, length: int) -> None:
+    """Commit a ballot of late votes, each of which adds an index row. Short votes make the largest ballots."""
+    items = [proposal(builder, number=number) for number in range(max(1, 64 - length // 50))]
+    *counted, slow = builder.epoch.ids
+    votes = [Vote(item.digest, "reject") for item in items]
+    builder.block(builder.batch(*items), *(builder.ballot(voter, *votes) for voter in counted))
+    builder.block(builder.ballot(slow, *(Vote(item.digest, "approve", text(length), late=True) for item in items)))
+
+
 def receipts(builder: LedgerBuilder, length: int) -> None:
     approve_slowly(builder, item := proposal(builder))
     for _ in range(8):
@@ -155,6 +164,7 @@ def database_bytes(builder: LedgerBuilder) -> int:
         refused_proposals,
         uncounted_votes,
         changed_votes,
+        late_votes,
         receipts,
         rule_changes,
         revoked_grants,

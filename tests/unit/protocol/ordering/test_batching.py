@@ -70,7 +70,10 @@ def test_batching_with_concurrent_clients_puts_all_requests_in_one_block() -> No
     after = world.core(0).application.state
     assert after.proposals - before.proposals == 16 * (after.height - before.height) > 0
     assert not after.open, "each proposal is decided in the block that commits it"
-    assert max(len(message.block.commands) for message in sent if isinstance(message, Proposed)) <= 2 * 4
+    for commands in (message.block.commands for message in sent if isinstance(message, Proposed)):
+        late_ballots = sum(b'"late":true' in bytes(command) for command in commands)
+        assert len(commands) - late_ballots <= 2 * 4
+        assert late_ballots <= 4
 
 
 def test_stopped_voter_delays_batching_only_briefly(

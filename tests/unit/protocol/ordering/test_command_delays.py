@@ -14,6 +14,7 @@ from tests.support.protocol.approvers import Phone
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS
 from replication.protocol.ordering.application import Body
@@ -182,7 +183,7 @@ def test_followers_do_not_blame_coordinator_for_clock_skew(
 @pytest.mark.slow
 def test_censorship_is_detected_with_large_max_clock_skew() -> None:
     world = SmallWorld()
-    wide = ClusterRules(max_clock_skew_ms=600_000, max_status_list_age_ms=2_400_000)
+    wide = ClusterRules(max_clock_skew_ms=600_000, max_status_list_age_ms=2_400_000, protocol_version=PROTOCOL_VERSION)
     world.ask(world.host(0), "governance", "voters", encode(epochs.UpdateRules(wide)))
     world.until(lambda: all(core.replica.epoch.number for core in world.cores))
     assert world.core(1).replica.coordinator == "m0"
@@ -260,7 +261,7 @@ def test_commands_pending_at_epoch_change_do_not_disrupt_next_epoch(kind: type) 
         epochs.Remove: epochs.Remove("m3"),
         epochs.Replace: epochs.Replace("m3", new_key),
         epochs.AddExecutor: epochs.AddExecutor(epochs.ExecutorIdentity(*identity)),
-        epochs.UpdateRules: epochs.UpdateRules(ClusterRules(max_active_proposals=1)),
+        epochs.UpdateRules: epochs.UpdateRules(ClusterRules(max_active_proposals=1, protocol_version=PROTOCOL_VERSION)),
     }
     commands = every_command(world)
     if kind is epochs.Join:

@@ -24,7 +24,6 @@ from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
 from replication.node.core.verdict_memory import is_repeatable
 from replication.node.permits.core.permit_evaluator import PermitEvaluator
-from replication.policy.engine import PolicyResult, ToolCallInput, evaluation_of
 from replication.policy.evaluation import Answer, Evaluation
 from replication.protocol.schema.permits import (
     Permit,
@@ -251,14 +250,7 @@ def test_restriction_in_shadow_mode_sends_no_hidden_address_to_review() -> None:
 
 
 def test_voter_does_not_judge_masked_form_of_pending_call() -> None:
-    assert [is_repeatable(masked_request(text=text), False) for text in ("ghp_", TOKEN)] == [True, False]
-
-
-def test_reason_of_python_policy_is_masked_before_it_is_shortened() -> None:
-    for padding in range(0, 1000, 10):
-        assert not shows_secret(
-            evaluation_of(PolicyResult("deny", "." * padding + TOKEN), ToolCallInput("send", {})).reason
-        )
+    assert [is_repeatable(masked_request(text=text)) for text in ("ghp_", TOKEN)] == [True, False]
 
 
 def test_log_line_is_masked() -> None:

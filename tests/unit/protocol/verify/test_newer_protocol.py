@@ -1,0 +1,182 @@
+"""A verifier asks for an upgrade if, and only if, the genesis file or a committed change proves a newer protocol."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from base64 import b64encode
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.support.protocol.checkpoints import archive_all, installed, new_store
+from tests.support.protocol.late_votes import late_ledger
+from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.newer_protocol import NEXT_VERSION, activate_next_version, with_unknown_field
+
+from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
+from replication.admin.hosts import backups
+from replication.cli.audit.verify import load_epochs, verify
+from replication.cli.common.main import ExitCode, exit_code
+from replication.errors import VerificationError
+from replication.node.storage.proofs import epoch_proofs
+from replication.node.storage.state_transfer import Installer, state_lines
+from replication.protocol.errors import GenesisError, UpgradeNeededError
+from replication.protocol.schema.epochs import Remove, UpdateRules
+from replication.protocol.schema.genesis import parse_genesis
+from replication.protocol.verify.permits import PermitAudit, check_recent_decision
+from replication.ui.console import verifier_main
+from replication.verify import EpochChain, verify_certificate, verify_export
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+def upgraded() -> LedgerBuilder:
+    """Return a ledger with a decision, the activation, a later change of epoch, and another decision."""
+    builder = late_ledger(version=PROTOCOL_VERSION)
+    builder.decide()
+    activate_next_version(builder)
+    builder.change(UpdateRules(replace(builder.epoch.rules, allow_vote_change=True)))
+    builder.decide()
+    return builder
+
+
+def chain_of(builder: LedgerBuilder) -> EpochChain:
+    chain = EpochChain(builder.genesis)
+    chain.follow(epoch_proofs(builder.store, builder.epoch.number))
+    return chain
+
+
+def unproven(text: bytes) -> bytes:
+    """Edit every change of the voting rules, so that none matches its commit certificate."""
+    assert b'"max_active_proposals":100' in text
+    return text.replace(b'"max_active_proposals":100', b'"max_active_proposals":101')
+
+
+def joined(lines: list[bytes], edit: Callable[[bytes], bytes]) -> list[bytes]:
+    return edit(b"".join(line.rstrip() + b"\n" for line in lines)).splitlines(keepends=True)
+
+
+def export(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
+    verify_export(joined(builder.export(), edit), builder.genesis)
+
+
+def export_from_checkpoint(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
+    archive_all(builder)
+    *state, approval = builder.export()
+    verify_export([*joined(state, edit), approval], builder.genesis)
+
+
+def state_transfer(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
+    archive_all(builder)
+    installed(builder, joined(list(state_lines(builder.store, builder.store.base.height)), edit))
+
+
+def certificate(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
+    verify_certificate(edit(builder.certificate(4)), builder.genesis)
+
+
+def permit_audit(builder: LedgerBuilder, edit: Callable[[bytes], bytes], directory: Path) -> None:
+    (directory / "genesis.json").write_bytes(builder.genesis.raw)
+    (directory / "audit.json").write_bytes(edit(encode(PermitAudit(0, tuple(chain_of(builder).proofs), (), ()))))
+    verify([directory / "audit.json"], directory / "genesis.json")
+
+
+def epochs_option(builder: LedgerBuilder, edit: Callable[[bytes], bytes], directory: Path) -> None:
+    (directory / "epochs.json").write_bytes(edit(chain_of(builder).text))
+    load_epochs(directory / "epochs.json", builder.genesis)
+
+
+@pytest.mark.parametrize(
+    "run", [export, export_from_checkpoint, state_transfer, certificate, permit_audit, epochs_option]
+)
+def test_verifier_asks_for_an_upgrade_only_if_the_activation_is_proven(
+    run: Callable[[LedgerBuilder, Callable[[bytes], bytes], Path], None], tmp_path: Path
+) -> None:
+    def newer(text: bytes) -> bytes:
+        return with_unknown_field(text, last=True)
+
+    with pytest.raises(UpgradeNeededError) as raised:
+        run(upgraded(), newer, tmp_path)
+    assert (raised.value.reason, exit_code(raised.value)) == ("UPGRADE_NEEDED", ExitCode.OPERATOR)
+    with pytest.raises(VerificationError):
+        run(upgraded(), lambda text: unproven(newer(text)), tmp_path)
+
+
+def test_replay_stops_at_the_first_block_of_a_newer_protocol_even_if_that_parses() -> None:
+    builder = late_ledger(version=PROTOCOL_VERSION)
+    activate_next_version(builder)
+    assert verify_export(builder.export(), builder.genesis).epoch == 1
+    builder.block()
+    with pytest.raises(UpgradeNeededError):
+        verify_export(builder.export(), builder.genesis)
+
+
+def test_backup_is_executed_only_up_to_a_newer_protocol(tmp_path: Path) -> None:
+    builder = upgraded()
+    header = backups._BackupHeader(builder.genesis.raw.decode(), builder.height, 0)
+    blocks = [encode(part) for item in builder.committed for part in (item.block, item.certificate)]
+    (tmp_path / "backup").write_bytes(b"\n".join([encode(header), b"", *blocks, b""]))
+    with pytest.raises(UpgradeNeededError):
+        backups.replayed(tmp_path / "backup", builder.genesis, tmp_path / "ledger.db")
+
+
+def test_console_verifier_reports_a_newer_protocol_as_an_error_and_not_as_a_problem(
+    monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    builder = upgraded()
+    given = b"".join([b64encode(builder.genesis.raw) + b"\n", *builder.export()])
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(given)))
+    monkeypatch.setattr(verifier_main, "NICENESS", 0)
+    verifier_main.main()
+    assert list(json.loads(capsysbinary.readouterr().out)) == ["error"]
+
+
+def test_certificates_and_epochs_of_a_newer_protocol_stay_valid_while_they_verify() -> None:
+    builder = upgraded()
+    known = EpochChain.read(chain_of(builder).text, builder.genesis)
+    assert verify_certificate(builder.certificate(4), builder.genesis, known).authorizes
+    assert check_recent_decision(builder.certificate(4).decode(), builder.genesis, known.latest).authorizes
+    with pytest.raises(VerificationError):  # The cluster's later upgrade does not excuse an older certificate.
+        verify_certificate(with_unknown_field(builder.certificate(1)), builder.genesis, known)
+    with pytest.raises(VerificationError):  # An enforcement point handles this like any unusable answer of one voter.
+        check_recent_decision(with_unknown_field(builder.certificate(4)).decode(), builder.genesis, known.latest)
+
+
+def test_activation_that_retired_keys_have_signed_is_invalid_for_a_verifier_that_knows_better() -> None:
+    genuine, forged = late_ledger(version=PROTOCOL_VERSION), upgraded()
+    genuine.change(Remove("m4"))
+    known = chain_of(genuine)
+    with pytest.raises(VerificationError):
+        verify_certificate(with_unknown_field(forged.certificate(4)), forged.genesis, known)
+    with pytest.raises(VerificationError):
+        verify_export(forged.export(), forged.genesis, known)
+    archive_all(forged)
+    with pytest.raises(VerificationError):
+        verify_export(forged.export(), forged.genesis, known)
+    store = new_store(forged)
+    with pytest.raises(VerificationError):  # Otherwise a faulty peer could stop a node that catches up.
+        Installer(store, known, store.head()[0]).add(state_lines(forged.store, forged.store.base.height))
+
+
+@pytest.mark.parametrize(
+    ("version", "unreadable", "failed"),
+    [(NEXT_VERSION, UpgradeNeededError, UpgradeNeededError), (PROTOCOL_VERSION, GenesisError, VerificationError)],
+)
+def test_genesis_file_with_a_newer_protocol_explains_what_cannot_be_read(
+    version: int, unreadable: type[Exception], failed: type[Exception]
+) -> None:
+    builder = late_ledger(version=version)
+    builder.decide()
+    assert verify_certificate(builder.certificate(1), builder.genesis).authorizes
+    with pytest.raises(unreadable):
+        parse_genesis(builder.genesis.raw.replace(b"genesis-4", b"genesis-5"))
+    for text in with_unknown_field(builder.certificate(1)), b"\xff", b"[]", b'{"epochs":1}':
+        with pytest.raises(failed):
+            verify_certificate(text, builder.genesis)
+    with pytest.raises(failed):
+        verify_export(joined(builder.export(), lambda text: with_unknown_field(text, b"header")), builder.genesis)
