@@ -248,6 +248,12 @@ def test_voting_rules_change_has_same_description_in_console_and_cli(team: Team)
     expect(page.get_by_role("heading", level=1)).to_have_text(headline)
     expect(page.get_by_role("definition")).to_have_text("from 2 to not set")
     assert headline in team.cluster.acp("proposal", "list", "--open").out
+    page.goto(f"{team.origin}/?call={proposal.id}")
+    expect(page.locator("#case-title")).to_have_text(headline)
+    expect(page.locator(".case").get_by_role("definition")).to_have_text("from 2 to not set")
+    press(page, "Approve")
+    expect(page.locator("#voted")).to_contain_text("Voted to approve")
+    assert until(lambda: team.get_proposal(proposal.id).approvals)[0].approver == "bob"
     team.approve(proposal.id)
     assert headline in team.cluster.acp("show", proposal.id).out, (
         "the change must still be compared with the previous rules"
@@ -417,6 +423,10 @@ def test_approvers_of_a_tool_grant_a_value_together_and_one_revokes_it(browser: 
         choose(anna, "Allow until a date")
         expect(anna.locator("#proposed li")).to_have_count(1)
         expect(anna.locator("#empty")).to_be_visible()
+        carl.goto(f"{second.origin}/")
+        carl.locator("#proposals a").click()
+        expect(carl.locator("#case-body")).to_contain_text("What the grant covers")
+        expect(carl.locator("#approve")).to_be_enabled()
         choose(second.open(carl, call), "as proposed")
         expect(carl.locator("#voted")).to_contain_text("Allowed")
         expect(anna.locator("#in-force li")).to_have_count(1)

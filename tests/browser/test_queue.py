@@ -157,7 +157,7 @@ def test_different_calls_are_denied_at_once_with_a_result_for_each(
     expect(page.locator("#approve, main img")).to_have_count(0)
     form = {"key": page.input_value("#decide [name=key]"), "calls": " ".join(calls), "vote": "approve"}
     assert post_form(page, f"{dev.url}/", form)[0] == 409
-    assert post_form(page, f"{dev.url}/", form | {"calls": dev.open_restriction})[0] == 400
+    assert post_form(page, f"{dev.url}/", form | {"calls": f"{calls[0]} {dev.open_restriction}"})[0] == 400
     assert post_form(page, f"{dev.url}/", form | {"key": "wrong", "vote": "reject"})[0] == 403
     page.keyboard.press("d")
     dev.decide(calls[0])

@@ -77,7 +77,8 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
     """One operator uses a mouse. The other uses only the keyboard, with a phone-sized window in dark mode."""
     first = sign_in_at(consoles["node-2"])
     second = sign_in_at(consoles["node-3"], viewport=PHONE, color_scheme="dark")
-    first.get_by_role("link", name="terminate agent-42").click()
+    first.get_by_role("link", name="Details").click()
+    first.wait_for_url("**/proposals/*")
     first.get_by_label("Reason").fill("No job was restarted.")
     with first.expect_response(lambda response: "x-live-update" in response.request.headers):
         pass  # A live update must keep the typed text.
@@ -101,7 +102,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
     expect(second.get_by_role("main")).to_contain_text("Approved by node-1, node-2")  # The page updates live.
     press_until(second, proposal_id)
     second.keyboard.press("Enter")
-    second.wait_for_url(f"**/{proposal_id}")
+    expect(second.locator(".case")).to_be_focused()
     press_until(second, "reason")
     second.keyboard.type("The owners confirmed that there was no restart.")
     press_until(second, "approve")
@@ -109,6 +110,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
     expect(second.get_by_role("button", name="Cancel")).to_be_focused()
     press_until(second, "confirm-approve")
     second.keyboard.press("Enter")
+    second.locator("#voted a").press("Enter")
     for page in (first, second):
         expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("Approved")
         expect(page.get_by_role("main")).to_contain_text("The owners confirmed that there was no restart.")
@@ -147,12 +149,15 @@ def test_console_escapes_malicious_evidence_and_works_without_javascript(
     proposal = propose(cluster, "restrict", "<b>agent</b>", **{EVIL: EVIL})
     vote(cluster, proposal, "node-1", "approve", EVIL)
     page = sign_in_at(consoles["node-2"])
-    page.get_by_role("link", name="<b>agent</b>").click()
+    page.locator(f"#{proposal.id}").click()
     expect(page.get_by_role("main")).to_contain_text("<script>alert(1)</script>")
     assert page.locator("main img, main script, main b > b").count() == 0
     plain = sign_in_at(consoles["node-3"], java_script_enabled=False)
-    plain.get_by_role("link", name="<b>agent</b>").click()
+    plain.locator(f"#{proposal.id}").click()
     plain.get_by_role("button", name="Abstain", exact=True).click()
     plain.get_by_role("button", name="Yes, abstain").click()
+    expect(plain.locator("#voted")).to_contain_text("Voted to abstain")
+    plain.locator("#voted a").click()
     expect(plain.get_by_role("status")).to_contain_text("node-3 votes abstain")
+    assert plain.locator("main img, main script, main b > b").count() == 0
     expect(page.get_by_role("main")).to_contain_text("Abstained")

@@ -35,6 +35,7 @@ from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
+from replication.ui.text.policies import failed_votes
 from replication.ui.text.status import describe_awaited_approvals
 
 T = TypeVar("T")
@@ -178,6 +179,10 @@ class ConsoleCache:
             proposal, self.approver_policies, self.approvers, self.epochs.latest.max_faulty
         )
 
+    def failed_votes(self, proposal: ProposalInfo) -> dict[str, str]:
+        """Return why each node's policy has failed on a proposal, as the node itself reports it."""
+        return failed_votes({node: status.policy for node, status in self.statuses.items()}, proposal.id)
+
     async def ask(self, request: messages.Request[T]) -> T:
         """Return the response of the operator's own node, or one on which f + 1 voters agree."""
         if self.own_node:
@@ -219,7 +224,7 @@ class ConsoleCache:
                 _, tasks = await asyncio.wait(tasks, timeout=CANCEL_RETRY_SECONDS)
 
     async def reread(self, call: ProposalInfo) -> ProposalInfo:
-        """Return the current state of a call, or `call` itself if that cannot be read within `CALL_READ_SECONDS`.
+        """Return the current state of a proposal, or `call` itself if that cannot be read within `CALL_READ_SECONDS`.
 
         The list of open proposals is updated too, so that the next page shows a vote even if the refresh is slow.
         """

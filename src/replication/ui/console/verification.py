@@ -99,6 +99,7 @@ class Verification:
 class _VerifierOutput(msgspec.Struct):
     report: ExportReport | None = None
     problem: str = ""
+    error: str = ""
 
 
 class Verifier:
@@ -152,7 +153,7 @@ class Verifier:
             comparisons = (self._compare(voter, head, report, prefixes) for voter, head in heads.items())
             job.heads = list(map(ComparedHead, heads, await asyncio.gather(*comparisons), heads.values()))
         job.report = result.report
-        job.problem = result.problem
+        job.problem, job.error = result.problem, result.error
 
     async def _head(self, voter: str) -> AuditHead | None:
         try:

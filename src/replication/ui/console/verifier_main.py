@@ -1,7 +1,8 @@
 """The child process in which the console verifies an audit log export.
 
 Standard input has the genesis file in base64 on the first line, followed by the export. Standard output gets one JSON
-object: an `ExportReport` under `report`, or the reason why the export is invalid under `problem`.
+object: an `ExportReport` under `report`, the reason why the export is invalid under `problem`, or the reason why this
+release cannot verify it under `error`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from base64 import b64decode
 
 import msgspec
 
-from replication.errors import VerificationError
+from replication.errors import OperatorError, VerificationError
 from replication.protocol.schema.genesis import parse_genesis
 from replication.protocol.verify.export import verify_export
 
@@ -27,8 +28,9 @@ def main() -> None:
     result: dict[str, object]
     try:
         result = {"report": verify_export(sys.stdin.buffer, genesis)}
-    except VerificationError as error:
-        result = {"problem": str(error)[:1000].encode(errors="replace").decode()}
+    except (VerificationError, OperatorError) as error:
+        key = "problem" if isinstance(error, VerificationError) else "error"
+        result = {key: str(error)[:1000].encode(errors="replace").decode()}
     sys.stdout.buffer.write(msgspec.json.encode(result))
 
 

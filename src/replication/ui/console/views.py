@@ -25,6 +25,7 @@ from replication.ui.text.status import (
     execution_status,
     find_vote,
     is_superseded,
+    missing_vote,
     no_quorum_reason,
     pending_voters,
     state,
@@ -49,6 +50,7 @@ class VoterRow:
     source: str = ""
     """A note on how the vote was authenticated, or on whose behalf it was cast."""
     verdict: str = ""
+    is_late: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,10 +156,15 @@ def rows(
     membership: Membership | None,
     overview: ClusterOverview | None,
     approver_policies: Mapping[str, ApproverPolicy],
+    failures: Mapping[str, str],
+    now_ms: int,
 ) -> list[VoterRow]:
-    """Build the vote table: a row for each current voter, and for each approver or former voter who voted."""
+    """Build the vote table: a row for each current voter, and for each approver or former voter who voted.
+
+    `failures` says, by voter, why its policy has failed on the proposal.
+    """
     voters = [] if membership is None else [voter.id for voter in membership.voters]
-    voted = {vote.voter_id: vote for vote in proposal.votes}
+    voted = {vote.voter_id: vote for vote in (*proposal.votes, *proposal.late_votes)}
     voter_rows = []
     for approval in proposal.approvals:
         value = word_for(proposal.action, approval.value)
@@ -170,9 +177,13 @@ def rows(
         if vote is not None:
             value = word_for(proposal.action, vote.value)
             source = vote.requested_by and f"on behalf of {vote.requested_by}"
-            voter_rows.append(VoterRow(voter_id, label(value), tone(value), vote.reason, vote.voted_ms, source))
+            voter_rows.append(
+                VoterRow(voter_id, label(value), tone(value), vote.reason, vote.voted_ms, source, is_late=vote.late)
+            )
+        elif voter_id in failures:
+            voter_rows.append(VoterRow(voter_id, "Failed", "odd", f"No vote, because {failures[voter_id]}"))
         elif proposal.decided:
-            voter_rows.append(VoterRow(voter_id, "Did not vote", "faint"))
+            voter_rows.append(VoterRow(voter_id, missing_vote(proposal, now_ms), "faint"))
         else:
             policy = approver_policies.get(voter_id)
             voter_rows.append(_pending_row(voter_id, overview, groups_for(policy, proposal) if policy else []))
@@ -218,7 +229,9 @@ def steps(
         return
     if vote is not None:
         yield Step("signed", "done", f"{voter} votes {word_for(proposal.action, vote.value)}")
-        yield Step("committed", "done", f"audit entry {vote.entry}")
+        yield Step(
+            "committed", "done", f"audit entry {vote.entry}" + ", as a late vote" * (vote in proposal.late_votes)
+        )
     elif submitted_vote is not None:
         text = f"{voter} votes {word_for(proposal.action, submitted_vote.value)}"
         yield Step("signed", "done", text) if submitted_vote.is_signed else Step("signed", "waiting", f"by {voter}")

@@ -92,8 +92,8 @@ async def vote_on_calls(
 
 
 def _is_counted(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
-    """Return whether a user's vote is in the audit log. A decision can come before all of the user's voters vote."""
-    counted = [has_chosen(call, name, value) for name in user.identities]
+    """Return whether a user's vote counted. A decision can come before all of the user's voters vote."""
+    counted = [has_chosen(structs.replace(call, late_votes=()), name, value) for name in user.identities]
     return any(counted) if call.decided else all(counted)
 
 

@@ -1,7 +1,7 @@
-"""The Inbox: the open proposals as rows, beside the tool calls that the user is about to decide.
+"""The Inbox: the open proposals as rows, beside the proposal or the tool calls that the user is about to decide.
 
-The query names the displayed calls, so that a live update never replaces them. `call` is a call that the user opened,
-and can be repeated. `preview` is the call that the Inbox chose by itself, which a phone does not display.
+The query names what is displayed, so that a live update never replaces it. `call` is a proposal that the user opened,
+and can be repeated for tool calls. `preview` is the one that the Inbox chose by itself, which a phone does not display.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from replication.protocol.schema.records import MAX_QUOTED_REASON
 from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console
-from replication.ui.console.queue import QueueFilter, QueuePage, agent_of, read_page
+from replication.ui.console.queue import QueueFilter, agent_of, read_page
 from replication.ui.console.review import Review, kind_of, load_review
 from replication.ui.console.stops import load_stop
 from replication.ui.console.voting import VoteResult, vote_on_calls
@@ -39,7 +39,10 @@ def routes(console: Console) -> list[Route]:
 async def _vote(console: Console, request: Request) -> Response:
     """Vote on the `calls` of a form, and serve the Inbox with the result for each call."""
     form = await console.read_form(request)
-    calls = await _find_calls(console, form.get("calls", "").split())
+    calls = [
+        item if item.action == PERMIT else await console.find_proposal(item.id)  # A vote needs the evidence.
+        for item in await _find_calls(console, form.get("calls", "").split())
+    ]
     results = await vote_on_calls(console, console.require_user(request), calls, form)
     return await _page(console, request, results, form.get("following", ""))
 
@@ -47,7 +50,7 @@ async def _vote(console: Console, request: Request) -> Response:
 async def _page(
     console: Console, request: Request, results: Sequence[VoteResult] = (), following: str = ""
 ) -> Response:
-    """Serve the Inbox. After a vote, `following` is the ID of the call in the next row."""
+    """Serve the Inbox. After a vote, `following` is the ID of the next row."""
     user = console.require_user(request)
     cache = console.cache
     query = request.query_params
@@ -58,11 +61,13 @@ async def _page(
     page, decisions = await asyncio.gather(
         read_page(cache, is_waiting, wanted, start), cache.with_calls(cache.recent_decisions)
     )
-    opened = _after_vote(page, results, following) if results else query.getlist("call")
-    preview = [] if results else query.getlist("preview") or [call.id for call in page.calls]
+    # Tool calls come first, because their agents are waiting. A user who sets a filter has asked only for calls.
+    waiting = page.calls + (page.proposals if wanted == QueueFilter() else [])
+    opened = _after_vote(waiting, results, following) if results else query.getlist("call")
+    preview = [] if results else query.getlist("preview") or [item.id for item in waiting]
     shown = await _find_calls(console, opened or preview[:1])
     if len(shown) == 1 and not shown[0].decided and not cache.read_error:
-        shown = [await cache.reread(shown[0])]  # The cached call may offer grants that are out of date.
+        shown = [await cache.reread(shown[0])]  # Lists omit the evidence, and cached grant offers go out of date.
     calls = [item for item in cache.open if item.action == PERMIT]
     return console.render(
         request,
@@ -77,23 +82,23 @@ async def _page(
         is_opened=bool(opened),
         ballots=[ballot_for(console, user, call) for call in shown],
         reviews=await _reviews(console, shown) if are_identical(shown) else [],
-        stop=await load_stop(console, user, shown[0]) if len(shown) == 1 else None,
+        stop=await load_stop(console, user, shown[0]) if len(shown) == 1 and shown[0].action == PERMIT else None,
         identical=identical_to(shown[0], page.calls) if len(shown) == 1 else [],
-        following=_following(page, shown),
+        following=_following(waiting, shown),
         results=results,
         decisions=decisions,
     )
 
 
 async def _find_calls(console: Console, proposal_ids: Iterable[str]) -> list[ProposalInfo]:
-    """Return tool calls with their arguments, whether they are open or decided, or raise an HTTP error."""
+    """Return one proposal, or tool calls with their arguments, whether open or decided, or raise an HTTP error."""
     names = dict.fromkeys(proposal_ids)
     if len(names) > INBOX_PAGE_SIZE:
         raise HTTPException(400, f"You selected {len(names)} calls. Select at most {INBOX_PAGE_SIZE}.")
     listed = {item.id: item for item in console.cache.open}
     calls = [listed.get(name) or await console.find_proposal(name) for name in names]
-    if any(call.action != PERMIT for call in calls):
-        raise HTTPException(400, "The Inbox decides only tool calls. Open any other proposal on its own page.")
+    if len(calls) > 1 and any(call.action != PERMIT for call in calls):
+        raise HTTPException(400, "Only tool calls can be decided together. Open any other proposal by itself.")
     return await console.cache.with_calls(calls)
 
 
@@ -107,18 +112,19 @@ async def _reviews(console: Console, calls: Sequence[ProposalInfo]) -> list[tupl
     return list(zip(alike.values(), reviews, strict=True))
 
 
-def _after_vote(page: QueuePage, results: Sequence[VoteResult], following: str) -> list[str]:
-    """Return the IDs to display after a vote: the open calls on which it failed, or else the next call."""
+def _after_vote(waiting: Sequence[ProposalInfo], results: Sequence[VoteResult], following: str) -> list[str]:
+    """Return the IDs to display after a vote: the open proposals on which it failed, or else the next one."""
     if failed := [result.call.id for result in results if result.problem and not result.call.decided]:
         return failed
     voted = {result.call.id for result in results}
-    waiting = [call.id for call in page.calls if call.id not in voted]
-    return [following] if following in waiting else waiting[:1]
+    rows = [item.id for item in waiting if item.id not in voted]
+    return [following] if following in rows else rows[:1]
 
 
-def _following(page: QueuePage, shown: Sequence[ProposalInfo]) -> str:
-    """Return the ID of the waiting call below the displayed calls, or else of the top one, or an empty string."""
+def _following(waiting: Sequence[ProposalInfo], shown: Sequence[ProposalInfo]) -> str:
+    """Return the ID of the row below the displayed ones, or else of the top one, or "". Tool calls come first."""
     displayed = {call.id for call in shown}
-    rows = [call.id for call in page.calls]
+    has_other_calls = any(item.action == PERMIT and item.id not in displayed for item in waiting)
+    rows = [item.id for item in waiting if (item.action == PERMIT) == has_other_calls]
     last = max((index for index, name in enumerate(rows) if name in displayed), default=0)
     return next((name for name in rows[last:] + rows[:last] if name not in displayed), "")

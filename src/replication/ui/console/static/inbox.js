@@ -1,5 +1,5 @@
 // The Inbox without page loads: its links, forms and keyboard shortcuts. It builds on console.js and device.js.
-// A key only ever presses a button of the displayed calls, and only if a click could press that button too.
+// A key only ever presses a button of the displayed proposal or calls, and only if a click could press that button too.
 "use strict";
 
 const VOTE_TIMEOUT_MS = 120000;
@@ -97,7 +97,8 @@ addEventListener("popstate", () => location.hash || location.reload());
 function move(step) {
   const rows = [...inbox.querySelectorAll("#rows li a[data-show]")];
   const current = rows.findIndex((row) => row.id === (requestedRow || displayedCalls()[0]));
-  rows[current < 0 ? 0 : current + step]?.click();
+  const firstCall = rows.find((row) => row.closest("[id^=group-]"));
+  (current < 0 ? firstCall ?? rows[0] : rows[current + step])?.click();
 }
 
 function reviewSelection() {
