@@ -30,11 +30,10 @@ SETS: Final = {
     "uv": ("uv",),
     "build": ("build-system",),
     "runtime": ("dependencies", "notify"),
-    "judge": ("dependencies", "notify", "judge"),
     "demo": ("dependencies", "build-system", "pip"),
     "test": ("dependencies", "build-system", "pip", "test"),
     "dev": ("dependencies", "build-system", "pip", "notify", "test", "dev"),
-    "frameworks": ("dependencies", "build-system", "pip", "notify", "judge", "test", "frameworks"),
+    "frameworks": ("dependencies", "build-system", "pip", "notify", "test", "frameworks"),
     "eval": ("dependencies", "build-system", "eval"),
 }
 """The parts of pyproject.toml in each package set: its dependencies, build system, extras and dependency groups."""
@@ -43,7 +42,9 @@ RECIPES: Final = """\
 agent-framework-openai==1.18.2
 anthropic==2.25.0
 crewai==1.15.44
+gguf==0.19.0
 google-adk==2.17.1
+huggingface-hub==2.9.0
 msgspec==0.22.0
 openai==2.54.0
 opentelemetry-sdk==1.45.2
@@ -52,7 +53,7 @@ pydantic-ai-slim==2.85.0 ; python_full_version < '3.15'
 rfc8785==0.1.4
 temporalio==1.38.0
 """
-"""The frameworks of the recipes and of the test with Temporal, and the client's dependencies."""
+"""The frameworks of the recipes and of the test with Temporal, the client's dependencies, and the model's converter."""
 
 SEPARATE_SETS: Final = {
     "guardrails": ("invariant-ai==0.3.5", "tests/benchmarks/calls/guardrails.lock"),

@@ -12,10 +12,8 @@ RUN python -m venv /opt/build \
 
 # The dependencies and the project are separate layers, so a change to the source rebuilds only the small one.
 FROM tools AS dependencies
-# The package set in requirements.lock. `judge` adds the packages of the LLM judge.
-ARG LOCK=runtime
-RUN python /source/deploy/packages.py list ${LOCK} >/source/${LOCK}.lock \
-    && /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/${LOCK}.lock
+RUN python /source/deploy/packages.py list runtime >/source/runtime.lock \
+    && /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/runtime.lock
 
 FROM tools AS project
 WORKDIR /source

@@ -12,18 +12,18 @@ RELEASES=/opt/acp-releases
 EXTRA_REQUIREMENTS=/etc/acp/requirements.txt
 PYTHON=${PYTHON:-python3}
 RECOVERY_SECONDS=180
+PACKAGES_ADVICE="If a voter function or a check needs other packages, such as openai, list them in $EXTRA_REQUIREMENTS."
 
 usage() {
     cat <<END
-Usage: $0 [--lock runtime|judge] [--no-restart]
+Usage: $0 [--no-restart]
 
 Install or upgrade Agent Consensus, and restart the services that run an older release.
+If the new release cannot load the settings or the policy of a node, the host stays on its current release.
 
-  --lock NAME    Package set in requirements.lock. "judge" adds the packages of the LLM judge.
-                 Default: the package set of the installed release, or "runtime".
   --no-restart   Leave the running services on their current release.
 
-The packages in $EXTRA_REQUIREMENTS, such as a Python policy, are also installed if that file exists.
+The packages in $EXTRA_REQUIREMENTS, which a voter function or a check may need, are also installed.
 Set PYTHON to use another interpreter than python3.
 END
 }
@@ -34,7 +34,6 @@ fail() { say "error: $*"; exit 1; }
 check_host() {
     [ "$(id -u)" = 0 ] || fail "The installation needs root. Run the script with sudo."
     [ -d /run/systemd/system ] || fail "This host does not run systemd. See deploy/docs/operate/compose.md for containers."
-    case $LOCK in runtime | judge) ;; *) fail "Unknown package set $LOCK. Specify --lock runtime or --lock judge." ;; esac
     "$PYTHON" -I -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
         fail "$PYTHON is not Python 3.11 or newer with venv. On Debian and Ubuntu, run: apt install python3-venv"
     # The services cannot read home directories, where tools such as uv and pyenv keep their interpreters.
@@ -70,7 +69,7 @@ release_name() {
             find pyproject.toml src/agent_consensus src/replication deploy/systemd \
                 -name __pycache__ -prune -o -type f -print0 |
                 LC_ALL=C sort -z | xargs -0 sha256sum
-            locked "$LOCK"
+            locked runtime
             [ ! -f "$EXTRA_REQUIREMENTS" ] || cat "$EXTRA_REQUIREMENTS"
             echo "$PYTHON"
         } | sha256sum | cut -c 1-12
@@ -91,7 +90,7 @@ build_release() {
     cp -R "$SOURCE/src/agent_consensus" "$SOURCE/src/replication" "$WORK/source/src"
     "$PYTHON" -I -m venv "$WORK/build"
     locked build >"$WORK/build.lock"
-    locked "$LOCK" >"$WORK/release.lock"
+    locked runtime >"$WORK/release.lock"
     pip install --require-hashes --only-binary :all: -r "$WORK/build.lock"
     pip wheel --no-deps --no-build-isolation --no-index --wheel-dir "$WORK" "$WORK/source"
 
@@ -103,10 +102,11 @@ build_release() {
         grep -o '^[A-Za-z0-9._-]*==[^ ;]*' "$WORK/release.lock" >"$WORK/constraints.txt"
         pip --python "$RELEASE/bin/python" install -c "$WORK/constraints.txt" -r "$EXTRA_REQUIREMENTS"
     fi
+    cp "$SOURCE/deploy/systemd/load_policy.py" "$RELEASE"
     chmod -R u+rwX,go=rX "$RELEASE"
     "$RELEASE/bin/acp" node run --help >/dev/null
     sync -f "$RELEASE"
-    echo "$LOCK" >"$RELEASE/lock" # Written last, because it marks the release as complete.
+    touch "$RELEASE/complete"
 }
 
 # Prints the running services that use another release.
@@ -137,6 +137,28 @@ check_cluster() {
             fail "Restarting $unit could cost the cluster its quorum, so the host was not upgraded. Check the other" \
                 "nodes with acp status. To upgrade anyway, add --no-restart, and then run: systemctl restart $unit"
         fi
+    done
+}
+
+# Prints the nodes that are running, or that the next boot starts.
+node_units() {
+    systemctl list-units --plain --no-legend --all --type=service 'acp-node@*' |
+        while read -r unit _ state _; do
+            case $state in inactive | failed) systemctl is-enabled --quiet "$unit" || continue ;; esac
+            echo "$unit"
+        done
+}
+
+# Runs even with --no-restart, because a crash or a reboot starts whichever release is current.
+check_policies() {
+    for unit in $(node_units); do
+        name=${unit#acp-node@}
+        name=${name%.service}
+        [ -e "/var/lib/acp/$name/config.toml" ] || continue # A node that has lost its disk must join again.
+        "$RELEASE/bin/python" -I "$RELEASE/load_policy.py" "$unit" "/var/lib/acp/$name/config.toml" ||
+            fail "The new release cannot load the settings or the policy of $unit, so the host was not upgraded and" \
+                "nothing was restarted. Correct the error above, list any missing package in $EXTRA_REQUIREMENTS," \
+                "and run the script again. See deploy/docs/operate/upgrade.md."
     done
 }
 
@@ -179,18 +201,16 @@ remove_old_releases() {
     done
 }
 
-LOCK=''
 RESTART=yes
 while [ $# -gt 0 ]; do
     case $1 in
-        --lock) LOCK=${2:?needs a value after --lock}; shift ;;
+        --lock | --lock=*) fail "--lock was removed together with the LLM judge. Omit it. $PACKAGES_ADVICE" ;;
         --no-restart) RESTART=no ;;
         -h | --help) usage; exit 0 ;;
         *) usage >&2; fail "Unknown option $1." ;;
     esac
     shift
 done
-LOCK=${LOCK:-$(cat "$CURRENT/lock" 2>/dev/null || echo runtime)}
 
 check_host
 cd /
@@ -198,8 +218,12 @@ mkdir -p "$RELEASES"
 (umask 077 && touch /run/acp-install.lock) # Other users must not be able to hold the lock.
 exec 9</run/acp-install.lock
 flock --nonblock 9 || fail "Another installation is running on this host. Wait for it to finish."
+! grep -qsx judge "$CURRENT/lock" ||
+    say "This host was installed with --lock judge. The LLM judge was removed, so the new release has only the" \
+        "standard packages. $PACKAGES_ADVICE"
 RELEASE=$RELEASES/$(release_name)
-[ -s "$RELEASE/lock" ] || build_release
+[ -e "$RELEASE/complete" ] || build_release
+check_policies
 [ "$RESTART" = no ] || check_cluster
 activate_release
 [ "$RESTART" = no ] || restart_services

@@ -37,10 +37,8 @@ Releases = dict[str, dict[str, Manifest]]
 
 AGENTS = {"namespaceSelector": {"matchLabels": {"team": "agents"}}}
 SETTINGS = {
-    "policy": {
-        "kind": "http",
-        "http": {"protocol": "opa", "url": "http://127.0.0.1:8181/v1/data/a&b", "send_proposals": True},
-    },
+    "policy": {"kind": "file", "vote_on_governance": True},
+    "archive_dir": "/archives/a&b",
     "permits": {"max_log_mib": 16_000_000},
     "pinned_keys": {"alice.laptop": "a" * 64},
 }
@@ -236,8 +234,7 @@ def test_node_settings_are_valid_configuration_and_change_the_checksum(releases:
 
     assert (config_of("trial").policy.kind, config_of("trial").monitoring.listen) == ("file", "0.0.0.0:9101")
     config = config_of("voter")
-    assert config.policy.http is not None
-    assert (config.policy.http.url.endswith("a&b"), config.policy.http.send_proposals) == (True, True)
+    assert (config.archive_dir, config.policy.vote_on_governance) == ("/archives/a&b", True)
     assert config.permits.max_log_mib == 16_000_000
     assert config.pinned_keys == SETTINGS["pinned_keys"]
     changed = render({**TRIAL, "node": {"settings": {"log": {"format": "json"}}}})

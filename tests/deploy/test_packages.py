@@ -47,12 +47,12 @@ def test_lock_file_has_only_hashed_packages_that_belong_to_a_set() -> None:
     assert re.sub(entry, "", packages.LOCK.read_text()) == packages.HEADER
 
 
-@pytest.mark.parametrize("name", ["runtime", "judge", "demo"])
+@pytest.mark.parametrize("name", ["runtime", "demo"])
 def test_package_set_of_the_product_has_no_development_tool(name: str) -> None:
     tools = names([Requirement(line) for line in packages.declared("dev")]) - names(
-        [Requirement(line) for other in ("judge", "demo") for line in packages.declared(other)]
+        [Requirement(line) for other in ("runtime", "demo") for line in packages.declared(other)]
     )
-    assert names(pins(name)) & tools <= {"griffelib", "markdown-it-py"}  # For Pydantic AI and rich.
+    assert names(pins(name)) & tools <= {"markdown-it-py"}  # For rich.
 
 
 def publish(index: Path) -> str:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from deploy.systemd.load_policy import copy_of
 from tests.support.environment import program
 
+from replication._util.errors import ConfigError
 from replication.admin.hosts.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
+from replication.policy.errors import PolicyError
 from replication.protocol.crypto.roles import Role
 
 SYSTEMD = Path(__file__).parents[2] / "deploy" / "systemd"
@@ -84,3 +88,49 @@ def test_install_script_with_unknown_option_fails_before_any_change() -> None:
     assert tool("sh", str(SYSTEMD / "install.sh"), "--help").returncode == 0
     result = tool("sh", str(SYSTEMD / "install.sh"), "--unknown")
     assert (result.returncode, result.stderr.splitlines()[-1]) == (1, "error: Unknown option --unknown.")
+
+
+def test_install_script_with_removed_lock_option_names_the_replacement() -> None:
+    result = tool("sh", str(SYSTEMD / "install.sh"), "--lock", "judge")
+    assert (result.returncode, "/etc/acp/requirements.txt" in result.stderr) == (1, True)
+
+
+FILE = 'kind = "file"\nfile = "policy.toml"'
+VOTER = '[voter]\nentry = "my_voter:vote"\n'
+FAILING_TEST = '[[test]]\nname = "fails"\naction = "quarantine"\ntarget = "a"\nexpect = "approve"\n'
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "policy", "error"),
+    [
+        ("config.toml", 'kind = "manual"', "", ""),
+        ("config.toml", FILE, VOTER + FAILING_TEST, ""),
+        ("settings.toml", 'kind = "file"\nfile = "my_voter.py"', "", ""),
+        ("config.toml", 'kind = "python"\nentry = "my_voter:vote"', "", ConfigError.reason),
+        ("config.toml", FILE, '[judge]\nmodel = "a"\n', PolicyError.reason),
+        ("config.toml", FILE, '[[check]]\nname = "a"\nentry = "broken:check"\n', PolicyError.reason),
+        ("settings.toml", 'kind = "file"\nfile = "broken.py"', "", PolicyError.reason),
+    ],
+    ids=["manual", "failing test", "voter file", "removed kind", "judge", "broken check", "broken voter"],
+)
+def test_load_policy_fails_only_for_what_would_stop_the_node(
+    tmp_path: Path, name: str, settings: str, policy: str, error: str
+) -> None:
+    identity = 'id = "a"\nlisten = "a:1"\n' if name == "config.toml" else ""
+    (tmp_path / name).write_text(f"{identity}[policy]\n{settings}\n")
+    (tmp_path / "policy.toml").write_text(policy)
+    (tmp_path / "my_voter.py").write_text("def vote(proposal):\n    return 'reject'\n")
+    (tmp_path / "broken.py").write_text("import missing_package\n")
+    result = tool(sys.executable, "-P", str(SYSTEMD / "load_policy.py"), str(tmp_path / name))
+    assert (result.returncode, error in result.stderr) == (1 if error else 0, True), result.stderr
+
+
+def test_copy_of_node_unit_keeps_its_environment_and_runs_none_of_its_commands() -> None:
+    drop_in = (
+        "# override.conf\n[Unit]\nOnFailure=page.service\n[Service]\nEnvironmentFile=/%i.env\nExecStopPost=/page\n"
+    )
+    copy = copy_of((SYSTEMD / "acp-node@.service").read_text(encoding="utf-8") + drop_in, "/load", Path("/log"))
+    unit = dict(re.findall(r"^(\w+)=(.*)$", copy, re.M))
+    assert (unit["User"], unit["EnvironmentFile"], unit["ProtectHome"]) == (NODE.user, "/%i.env", "yes")
+    assert (unit["ExecStopPost"], unit["Restart"], "OnFailure" in unit) == ("", "no", False)
+    assert "\nExecStart=\nExecStart=/load\n" in copy

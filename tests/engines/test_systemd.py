@@ -265,6 +265,52 @@ def probe(deployment: Deployment) -> Iterator[PermitProbe]:
         assert running.refusals == []
 
 
+def test_join_and_upgrade_load_the_policy_in_the_environment_of_the_unit(boot: Callable[..., Host]) -> None:
+    host = boot("systemd-alone", ["alone.example.com"])
+    unit, install = "acp-node@alone", f"{CLONE}/deploy/systemd/install.sh"
+    host.copy_source(CLONE)
+    host.run(install, timeout=900)
+    host.run("acp admin issuer create --address alone.example.com:7443 --voter alone >/root/issuer.txt 2>&1")
+    voter = "import os\nassert os.getuid()\nKEY = os.environ['VOTER_KEY']\ndef vote(proposal):\n    return 'reject'\n"
+    host.write("/root/my_voter.py", voter)
+    token = re.findall(TOKEN, host.read("/root/issuer.txt"))[0]
+    join = f"VOTER_KEY=root acp join {token} --address alone.example.com:7001 --policy my_voter.py"
+    assert "VOTER_KEY" in host.run(join, check=False).stderr, "the variables of root do not count"
+    assert not host.succeeds("test -e /var/lib/acp/alone")
+    host.write("/etc/acp/alone.env", "VOTER_KEY=secret\n", 0o600)
+    host.run("mkdir /etc/systemd/system/acp-node@.service.d")
+    host.write("/etc/systemd/system/acp-node@.service.d/key.conf", "[Service]\nEnvironmentFile=/etc/acp/%i.env\n")
+    host.run(join)
+    assert acp(host, "propose quarantine agent-7")["id"]
+
+    def state() -> tuple[str, str]:
+        return host.output("readlink /opt/acp"), unit_property(host, unit, "MainPID")
+
+    def refuses(error: str, options: str = "--no-restart") -> None:
+        before = state()
+        result = host.run(f"{install} {options}", check=False, timeout=900)
+        assert (result.code, error in result.stderr, state()) == (1, True, before), result.stderr
+
+    host.run(f"echo judge >/opt/acp/lock; echo '# next' >>{CLONE}/pyproject.toml; cp -a /etc/acp/alone /root/good")
+    for edit, error in [
+        ("echo 'import missing_package' >>policy/my_voter.py", "missing_package"),
+        ("echo '[judge]' >>policy/policy.toml", "LLM judge was removed, so remove"),
+        ("""sed -i 's/^kind = .*/kind = "python"/' settings.toml""", "guides/voter.md"),
+    ]:
+        host.run(edit, cwd="/etc/acp/alone")
+        refuses(error)
+    refuses("guides/voter.md", "")
+    host.run(f"systemctl stop {unit}")
+    refuses("guides/voter.md")  # The next boot would start the node.
+
+    old, _ = state()
+    host.run("cp -a /root/good/. /etc/acp/alone")
+    assert "--lock judge" in host.run(install).stderr
+    host.run(f"systemctl start {unit}")
+    assert state()[0] != old
+    assert host.output("find /run -name 'acp-load-policy*'; systemctl list-units --no-legend --all 'acp-load-*'") == ""
+
+
 def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: Deployment) -> None:
     guide = one_voter.guide("deploy.md")
     guide.run("Upgrade the only voter")

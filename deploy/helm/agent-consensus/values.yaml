@@ -96,15 +96,18 @@ node:
   #   policy: {kind: file, group: oncall, min_approvals: 2, min_rejections: 1}
   #   log: {format: json}
   settings: {}
-  # The policy's files, by name. Each *.toml is a policy file, and each *.py is a module for a check or a Python policy.
+  # The policy's files, by name. Each *.toml is a policy file, and each *.py is a module for a check or a voter
+  # function. To vote with the function in my_voter.py, add this table to a policy file:
+  #   [voter]
+  #   entry = "my_voter:vote"
   # Default: a policy file without labels, which sends every call to review.
   # The voters reload changed files without a restart.
   files: {}
   # The name of your own ConfigMap with those files, in place of `files`.
   existingConfigMap: ""
-  # A Secret whose keys become files in /run/acp/secrets, such as the token for a policy server.
+  # A Secret whose keys become files in /run/acp/secrets, such as an API key that a voter function or a check reads.
   secret: ""
-  # More environment variables, in the format of a container's `env`, such as the API key for an LLM judge.
+  # More environment variables, in the format of a container's `env`, such as the URL of a service that a check asks.
   env: []
   # Default: requests of 100m CPU and 256Mi memory, and a limit of 1Gi memory. Seven eighths of the memory limit
   # become the node's `memory_mib`.

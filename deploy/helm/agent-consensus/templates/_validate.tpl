@@ -158,6 +158,13 @@
 {{- define "acp.validatePolicy" }}
 {{- $node := .Values.node }}
 {{- $policy := $node.settings.policy | default dict }}
+{{- $replacement := "Put a function in node.files, and name it in a policy file: under [voter] for proposals, or in a [[check]] for tool calls. See deploy/docs/operate/upgrade.md." }}
+{{- if not (has ($policy.kind | default "file") (list "file" "manual")) }}
+  {{- fail (printf "node.settings.policy.kind is %q, but must be file or manual. Python policies and policy servers were removed. %s" $policy.kind $replacement) }}
+{{- end }}
+{{- range $key, $_ := pick $policy "entry" "http" }}
+  {{- fail (printf "node.settings.policy.%s was removed, so remove the value. %s" $key $replacement) }}
+{{- end }}
 {{- if hasKey $policy "file" }}
   {{- fail "node.settings.policy.file is set, but the voters load every *.toml in node.files. Remove the value." }}
 {{- end }}
@@ -171,21 +178,23 @@
 {{- range $name, $text := $node.files }}
   {{- if and (hasSuffix ".toml" $name) (eq ($policy.kind | default "file") "file") }}
     {{- $_ := set $policyFiles $name $text }}
+    {{- if regexMatch `(?m)^\s*\[judge\]` $text }}
+      {{- fail (printf "%s in node.files has a [judge] table, but the LLM judge was removed. %s" $name $replacement) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- $texts := values $policyFiles | join "\n" }}
-{{- $references := printf "%s %s" (toJson $node.settings) $texts }}
 {{- range $name, $_ := $node.files }}
   {{- if or (eq $name "restore.sh") (hasPrefix (print $.Release.Name "-node-") $name) }}
     {{- fail (printf "node.files contains %q, which is the name of one of the chart's own files. Choose another name." $name) }}
   {{- end }}
-  {{- $isModule := and (hasSuffix ".py" $name) (contains "entry" $references) }}
-  {{- if not (or $isModule (hasKey $policyFiles $name) (contains (print $name "\"") $texts) (has $name (values ($policy.http | default dict)))) }}
-    {{- fail (printf "node.files contains %q, which has no effect because the policy does not use it. Remove the file. A policy file's name must end with .toml, and needs the kind file." $name) }}
+  {{- $isModule := and (hasSuffix ".py" $name) (contains "entry" $texts) }}
+  {{- if not (or $isModule (hasKey $policyFiles $name) (contains (print $name "\"") $texts)) }}
+    {{- fail (printf "node.files contains %q, which has no effect because the policy does not use it. Remove the file. A policy file's name must end with .toml, and needs the kind file. A module needs a [voter] or a [[check]] that names it." $name) }}
   {{- end }}
 {{- end }}
 {{- range $node.env }}
-  {{- if has .name (list "POD" "ACP_NODE_DIR" "PYTHONPATH") }}
+  {{- if has .name (list "POD" "ACP_NODE_DIR") }}
     {{- fail (printf "node.env contains %s, which the chart sets itself. Remove the variable." .name) }}
   {{- end }}
 {{- end }}

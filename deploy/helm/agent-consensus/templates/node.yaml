@@ -121,7 +121,6 @@ spec:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: ACP_NODE_DIR, value: /var/lib/acp/node}
-            - {name: PYTHONPATH, value: /config}
             {{- with $node.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

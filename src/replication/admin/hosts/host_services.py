@@ -24,6 +24,7 @@ from replication.admin.errors import ServiceError
 from replication.errors import CallerError
 from replication.node.setup.config import read_settings
 from replication.node.setup.directory import NodeDirectory
+from replication.policy.errors import PolicyError
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.protocol.crypto.roles import Role
 
@@ -31,6 +32,7 @@ CONFIG_DIR: Final = Path("/etc/acp")
 STATE_DIR: Final = Path("/var/lib")
 UNIT_DIR: Final = Path("/etc/systemd/system")
 TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
+LOAD_POLICY: Final = ("/opt/acp/bin/python", "-I", "/opt/acp/load_policy.py")
 CA_DIR: Final = STATE_DIR / "acp-ca"
 SETTINGS_FILE: Final = "settings.toml"
 
@@ -188,6 +190,16 @@ def start(service: Service, *, restart: bool) -> None:
         raise failure from error
 
 
+def require_loadable(service: Service, settings: Path) -> None:
+    """Raise `PolicyError` unless a node could load its policy, with the user and the environment of its unit."""
+    result = subprocess.run([*LOAD_POLICY, service.unit, settings], stdin=subprocess.DEVNULL, check=False)  # noqa: S603
+    if result.returncode:
+        raise PolicyError(
+            f"{service.unit} cannot load the policy. Correct the error above, and repeat this command. The token was "
+            "not used."
+        )
+
+
 def _run(*command: str) -> str:
     result = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)  # noqa: S603
     if result.returncode:
@@ -235,7 +247,9 @@ def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
         if policy.file is not None:
             copy = NodeDirectory(directory).policy
             source = SourceFiles.read(Path(policy.file))
-            files = {copy / source.name_of(file): read_protected(file, MAX_FILE_BYTES) for file in source.contents}
+            # Only the policy file that a voter's Python file stands for is not read again with protection.
+            files = {copy / name: content for name, content in source.copy.items()}
+            files |= {copy / source.name_of(file): read_protected(file, MAX_FILE_BYTES) for file in source.contents}
             _require_no_other_policy_files(copy, files)
             tables["policy"]["file"] = copy.name
     if options.metrics is not None:

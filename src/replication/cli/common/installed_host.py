@@ -176,6 +176,7 @@ def _join_with(
             directory = CONFIG_DIR / token.name
             files = host_services.settings_files(directory, options.node)
             has_changed = stack.enter_context(host_services.installing_settings(directory, files, service.user))
+            host_services.require_loadable(service, directory / SETTINGS_FILE)
             options = replace(options, node=NodeOptions(settings_file=directory / SETTINGS_FILE))
             hint = f" Its settings are in {directory / SETTINGS_FILE}."
         outcome = run_as(service.user, lambda: _try_join(options, run, waits=waits), _ChildResult)
