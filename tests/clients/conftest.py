@@ -3,7 +3,8 @@
 The programs are in `.venv-clients`, or in the directory that `CLIENTS_DIR` names:
 
     node_modules/   the npm packages of `package.json`
-    programs/bin/   Node.js, Temporal, Traefik and Caddy from conda-forge
+    programs/bin/   Node.js, Temporal, Traefik, Caddy, OPA and llama.cpp from conda-forge
+    model.gguf      the language model that `small_model.py` downloads
 
 A test whose program is missing reports NOT RUN. The fixtures have session scope, so any other fixture can use them.
 """
@@ -39,3 +40,11 @@ def node_modules() -> Path:
     if not (CLIENTS_DIR / ".npm").exists():
         pytest.skip(f"{environment.NOT_RUN}node_modules not found. Run `make integrations`")
     return CLIENTS_DIR / "node_modules"
+
+
+@pytest.fixture(scope="session")
+def small_model() -> Path:
+    """Return the file of a language model that llama.cpp can serve."""
+    if not (CLIENTS_DIR / "model.gguf").exists():
+        pytest.skip(f"{environment.NOT_RUN}the language model is not downloaded. Run `make integrations`")
+    return CLIENTS_DIR / "model.gguf"
