@@ -13,7 +13,8 @@ if report.authorizes:
 A commit quorum signs every block header, and the header commits to the block's audit entries. A decision certificate
 proves one decision with its audit entry, the Merkle path to a signed header, and the signed votes, which the verifier
 counts again. An exported audit log is replayed entry by entry. A failed check raises
-`replication.errors.VerificationError`.
+`replication.errors.VerificationError`. Input that needs a newer release raises an `OperatorError` with the `reason`
+`UPGRADE_NEEDED`.
 
 **Limits.** A quorum of retired keys can forge history within its own epoch, so destroy keys after you replace them.
 A verifier that knows a later epoch (`EpochChain`) rejects only the forged blocks that follow the epoch's end.

@@ -12,7 +12,7 @@ The benchmark first counts the failures among 600 simultaneous calls of one agen
 busy agent.
 
 The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy matches patterns against
-a list. With `--python`, that cluster has a Python policy of about the same cost instead.
+a list. With `--python`, that cluster has a custom check of about the same cost instead.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from typing import Any, NamedTuple
 from tests.support.admin.replicas import running_replica
 from tests.support.enforcer.permits import RunningSidecar, bank_cluster, running_sidecar
 from tests.support.enforcer.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
+from tests.support.policy.function_policies import function_policy
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from agent_consensus import PermitClient
@@ -67,14 +68,11 @@ reason = "small"
 PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
 
 
-def spin_per_path(item: Any) -> str:
-    """Allow a call after 0.7 ms of CPU time for each of its paths, and approve a proposal."""
-    if not hasattr(item, "tool"):
-        return "approve"
+def spin_per_path(item: Any) -> None:
+    """Allow a call after 0.7 ms of CPU time for each of its paths."""
     deadline = time.thread_time() + 0.0007 * len(item.context["paths"])
     while time.thread_time() < deadline:
         pass
-    return "allow"
 
 
 def todo(paths: int) -> str:
@@ -275,7 +273,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
     parser.add_argument("--through", choices=("own", "other"), help="flood through only one of the sidecars")
-    parser.add_argument("--python", action="store_true", help="use a Python policy for the policy- floods")
+    parser.add_argument("--python", action="store_true", help="use a custom check for the policy- floods")
     parser.add_argument("--as-flood", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.as_flood:
@@ -293,7 +291,7 @@ def main() -> None:
             file.write_text(COSTLY_POLICY)
             policy = PolicySettings(PolicyKind.FILE, str(file))
             if options.python:
-                policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__spec__.name}:spin_per_path")
+                policy = function_policy(Path(directory), check=f"{__spec__.name}:spin_per_path")
             with provisioned_cluster(Path(directory) / "c", policy=policy) as cluster:
                 cluster.start_gate()
                 failures += measure_all(cluster, "policy-medium", policy_floods, todo(1), options)

@@ -40,6 +40,10 @@ HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
         ("integrations/gateways.md", "deploy/examples/gateways/traefik-routes.yaml"),
         ("integrations/gateways.md", "deploy/examples/policies/gateway.toml"),
         ("guides/support-agent.md", "deploy/examples/support/support.toml"),
+        ("guides/voter.md", "deploy/examples/voters/threshold_voter.py"),
+        ("guides/voter.md", "deploy/examples/voters/opa_voter.py"),
+        ("guides/voter.md", "deploy/examples/voters/voter.rego"),
+        ("guides/voter.md", "deploy/examples/voters/model_voter.py"),
     ],
 )
 def test_guide_shows_the_text_of_its_example(page: str, example: str) -> None:

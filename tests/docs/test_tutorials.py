@@ -29,6 +29,8 @@ pytestmark = pytest.mark.cluster
 README = ROOT / "README.md"
 CLUSTER = DOCS / "get-started/cluster.md"
 """tests/system/cli/test_cluster_tutorial.py runs this page, so that CI does."""
+VOTER = DOCS / "guides/voter.md"
+"""tests/system/cli/test_voter_guide.py runs this page, which needs OPA and a model."""
 
 PAGES = [README, *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
@@ -79,7 +81,7 @@ def matches(expected: str, output: str) -> bool:
     return re.search(pattern, " ".join(output.split())) is not None
 
 
-@pytest.mark.parametrize("page", [page for page in TUTORIALS if page != CLUSTER], ids=page_id)
+@pytest.mark.parametrize("page", [page for page in TUTORIALS if page not in (CLUSTER, VOTER)], ids=page_id)
 @pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
     follow_tutorial(page, tmp_path)

@@ -23,8 +23,8 @@ def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
     with cluster.client() as client:
         confirmed = client.propose("escalate", EVIL, {"score": 1.0}, wait_for_decision=True)
         client.record_execution(confirmed.id, "succeeded", "by hand")
-        client.propose("terminate", "agent-8", wait_for_decision=True)
-    cluster.settle()
+        unconfirmed = client.propose("terminate", "agent-8", wait_for_decision=True)
+    cluster.wait_for_all_votes(confirmed, unconfirmed)  # The reports below must have the same votes and last entries.
 
     def healthy_report() -> Any:
         """Return the report once its only finding is the decision that was not executed."""

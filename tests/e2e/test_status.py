@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import MakeCluster
+from tests.support.policy.function_policies import function_policy
 from tests.support.real_cluster import Cluster, until
 
 from replication.admin.enrollment.enroll import DEFAULT_RULES
@@ -19,7 +20,6 @@ from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster
 
-SCRIPTED = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
 CODES = {"Healthy": 0, "Degraded": 0, "Impaired": ExitCode.CONFLICT, "UNAVAILABLE": ExitCode.UNAVAILABLE}
 
 
@@ -43,8 +43,12 @@ def test_status_of_a_new_cluster_is_healthy_however_often_it_runs(make_cluster: 
     until(lambda: availability(cluster) == "Degraded", "the status shows the suspended node")
 
 
-def test_status_with_a_failing_policy_or_a_hold_on_all_agents_is_not_healthy(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(nodes=1, policy=SCRIPTED)
+def test_status_with_a_failing_policy_or_a_hold_on_all_agents_is_not_healthy(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = make_cluster(
+        nodes=1, policy=function_policy(tmp_path, check="tests.support.policy.scripted_policy:check")
+    )
     cluster.start_gate()
     assert_status(cluster, "Healthy")
     with pytest.raises(PermitUnavailableError):

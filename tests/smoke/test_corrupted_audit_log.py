@@ -13,8 +13,9 @@ pytestmark = pytest.mark.cluster
 
 
 def test_audit_verify_finds_an_entry_that_was_altered_on_a_running_nodes_disk(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(approving=True)
-    cluster.decide("agent-8")
+    cluster = make_cluster()  # A policy's late vote would make the node write the altered pages again.
+    with cluster.client() as client:
+        cluster.approve(client.propose("quarantine", "agent-8"))
     cluster.settle()
     assert cluster.acp("audit", "verify").code == ExitCode.OK
     for path in (cluster.node_dir("node-3") / "data").glob("ledger.db*"):

@@ -257,6 +257,8 @@ class Cluster:
     def settle(self, answering: int | None = None) -> ClusterOverview:
         """Wait until all responding nodes have the same audit log.
 
+        Late votes can still follow for some seconds. If the audit log must not grow, call `wait_for_all_votes`.
+
         Args:
             answering: The minimum number of nodes that must respond. By default, all voters in the genesis file.
         """
@@ -268,6 +270,21 @@ class Cluster:
             return overview
 
         return asyncio.run(work())
+
+    def wait_for_all_votes(self, *proposals: ProposalInfo) -> None:
+        """Wait until every node has every voter's vote on the decided proposals, as a counted vote or a late vote.
+
+        All voters must be running, and have a policy that votes on these proposals.
+        """
+
+        def has_all_votes(proposal: ProposalInfo) -> bool:
+            current = client.get_proposal(proposal.id)
+            return {vote.voter_id for vote in (*current.votes, *current.late_votes)} == set(self.ids)
+
+        self.settle()
+        with self.client("viewer") as client:
+            until(lambda: all(map(has_all_votes, proposals)), "the late votes are recorded")
+        self.settle()
 
     def require(self, decisions: dict[str, Decision], *nodes: str) -> None:
         """Assert that each of the nodes has recorded all the given decisions."""

@@ -28,7 +28,7 @@ def project(tmp_path_factory: pytest.TempPathFactory, not_run: Callable[[str], N
 @pytest.fixture(scope="session")
 def recording(tmp_path_factory: pytest.TempPathFactory, project: Path) -> Iterator[RecordingCluster]:
     """Provide a cluster with the bank's policy. Without a project, no test runs and no cluster starts."""
-    with recording_cluster(tmp_path_factory.mktemp("bank"), "tests.typescript.policy:decide") as recording:
+    with recording_cluster(tmp_path_factory.mktemp("bank"), "tests.typescript.policy:check") as recording:
         yield recording
 
 

@@ -1,18 +1,16 @@
-"""A bank's policy that also saves the transcripts that it receives."""
+"""A bank's custom check that also saves the transcripts that it receives."""
 
 from __future__ import annotations
 
 from tests.support.policy import transcript_policy
 
-from replication.policy import ProposalInput, ToolCallInput
+from replication.policy import Finding, ToolCallInput
 
 
-def decide(policy_input: ToolCallInput | ProposalInput) -> tuple[str, str]:
+def check(call: ToolCallInput) -> Finding | None:
     """Deny amounts above 5,000, send amounts from 1,000 to review, and allow everything else."""
-    transcript_policy.decide(policy_input)
-    if isinstance(policy_input, ProposalInput):
-        return "approve", "any proposal"
-    amount = policy_input.arguments.get("amount", 0)
+    transcript_policy.record(call)
+    amount = call.arguments.get("amount", 0)
     if amount > 5000:
-        return "deny", "too much"
-    return ("allow", "small") if amount < 1000 else ("review", "large")
+        return Finding("own", "too much", deny=True)
+    return None if amount < 1000 else Finding("own", "large")

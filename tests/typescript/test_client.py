@@ -25,7 +25,7 @@ WAITING = "waiting for human approval"
 def test_protect_runs_tool_with_judged_values_and_only_with_permit(node: Node, agent: str) -> None:
     allowed, denied = node.result("calls.js", [call("protect", agent, SMALL), call("protect", agent, HUGE)])
     assert allowed == {"ran": SMALL}
-    assert (denied["code"], set(denied["reasons"].values())) == ("PERMIT_DENIED", {"too much"})
+    assert (denied["code"], set(denied["reasons"].values())) == ("PERMIT_DENIED", {"own: too much"})
 
 
 def test_nested_function_needs_own_permit_and_inherits_transcript(

@@ -232,12 +232,12 @@ def lost_evaluation(problem: str) -> Evaluation:
 
 def raised_evaluation(error: BaseException) -> Evaluation:
     """Return the evaluation of a policy that raised an exception. The summary omits its text, which can quote input."""
-    summary = f"raised {type(error).__name__}{_location(error)}"
+    summary = f"raised {type(error).__name__}{own_location(error)}"
     return failed_evaluation(f"{summary}: {short_text(error)}", summary)
 
 
-def _location(error: BaseException) -> str:
-    """Return the last line of the operator's own module in a traceback, rather than a line deep inside a library.
+def own_location(error: BaseException) -> str:
+    """Return " at FILE:LINE" for the operator's own module in a traceback, rather than for the depths of a library.
 
     Callers of the node can read the result, so it omits the directories of the voter's host.
     """
@@ -260,7 +260,7 @@ def import_function(entry: str, subject: str) -> Callable[[Any], object]:
     except BaseException as error:  # importing the operator's module can raise anything
         advice = "Install the module on the node." if isinstance(error, ModuleNotFoundError) else "Correct the module."
         raise PolicyError(
-            f"{subject} cannot be imported: {type(error).__name__}{_location(error)}: {short_text(error)}. {advice}"
+            f"{subject} cannot be imported: {type(error).__name__}{own_location(error)}: {short_text(error)}. {advice}"
         ) from error
     try:
         function = attrgetter(path)(module)

@@ -17,11 +17,12 @@ from replication._util.errors import KeyFileError
 from replication._util.files import seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backups import back_up, restore, restore_settings
 from replication.cli.common.main import ExitCode, main
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory, check_node_dir
+from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.pki import create_ca
 
@@ -196,24 +197,36 @@ def test_restore_on_a_host_without_the_external_policy_file_uses_the_copy(setup:
     assert files(Path(str(read_config(tmp_path / "new" / "config.toml").policy.file))) == files(tmp_path / "lost")
 
 
-def test_backup_and_restore_warn_about_a_python_policy(
+def test_restore_on_a_host_without_the_voter_file_uses_the_copy(
     setup: BackupSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    named = "a:b"
-    policy = PolicySettings(PolicyKind.PYTHON, entry=named)
+    voter = tmp_path / "my_voter.py"
+    voter.write_text("def vote(proposal): pass")
     node_dir = NodeDirectory(tmp_path / "node_dir")
     restore(setup.file, node_dir.path, lambda: PASSPHRASE)
+    policy = PolicySettings(PolicyKind.FILE, str(voter))
     write_config(node_dir.config, replace(read_config(node_dir.config), policy=policy))
     write_private(tmp_path / "passphrase", PASSPHRASE.encode())
     given = ["--passphrase-file", str(tmp_path / "passphrase")]
     assert (
         main(["node", "backup", str(tmp_path / "file"), "--node-dir", str(node_dir.path), "--keys-only", *given]) == 0
     )
-    assert f"{named} is outside the node directory" in capsys.readouterr().err
+    voter.unlink()
     assert main(["node", "restore", str(tmp_path / "file"), "--node-dir", str(tmp_path / "new"), *given]) == 0
-    stderr = capsys.readouterr().err
-    assert f"{named} is outside the node directory" in stderr
-    assert f"The other nodes expect this node at {read_config(node_dir.config).listen}." in stderr
+    assert f"The other nodes expect this node at {read_config(node_dir.config).listen}." in capsys.readouterr().err
+    copy = Path(str(read_config(tmp_path / "new" / "config.toml").policy.file))
+    assert parse_policy(read_policy(copy)).entries == ["my_voter:vote"]
+    assert (copy / voter.name).read_text() == "def vote(proposal): pass"
+
+
+def test_restore_settings_keeps_the_policy_token_of_release_0_4_private(setup: BackupSetup, tmp_path: Path) -> None:
+    head, sealed, _ = setup.file.read_bytes().split(b"\n", 2)
+    texts = json.loads(private_files.unseal(base64.b64decode(sealed), PASSPHRASE, head))
+    texts["restored-settings/policy.token"] = "secret"
+    old = setup.edited(sealed=base64.b64encode(seal(json.dumps(texts).encode(), PASSPHRASE, head)))
+    restore_settings(old, tmp_path, lambda: PASSPHRASE)
+    token = tmp_path / "policy.token"
+    assert (token.read_text(), token.stat().st_mode & 0o077) == ("secret", 0)
 
 
 def test_restore_reports_an_expired_tls_certificate(

@@ -16,6 +16,7 @@ from replication.admin.hosts.host_services import format_options, installing_set
 from replication.cli.common.main import ExitCode, main
 from replication.errors import CallerError
 from replication.node.setup.config import read_settings
+from replication.policy.source_files import SourceFiles
 from replication.protocol.crypto.roles import Role
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
@@ -112,6 +113,24 @@ def test_policy_directory_is_copied_with_its_checks_and_never_merged(tmp_path: P
     with pytest.raises(CallerError):
         install(tmp_path / "node-1", options)
     (source / "checks.py").chmod(0o666)
+    with pytest.raises(KeyFileError):
+        install(tmp_path / "node-2", options)
+
+
+@pytest.mark.parametrize("has_settings_file", [False, True])
+def test_voter_file_is_copied_with_its_modules_and_not_imported(tmp_path: Path, has_settings_file: bool) -> None:
+    (tmp_path / "my_voter.py").write_text("from scores import vote")
+    (tmp_path / "scores.py").write_text("raise SystemExit")
+    settings = tmp_path / "node.toml"
+    settings.write_text(SETTINGS.format("my_voter.py"))
+    policy = parse_policy(str(tmp_path / "my_voter.py"))
+    options = NodeOptions(settings_file=settings) if has_settings_file else NodeOptions(policy)
+    assert [install(tmp_path / "node-1", options) for _ in range(2)] == [True, False]
+    installed = SourceFiles.read(Path(read_settings(tmp_path / "node-1" / "settings.toml")["policy"].file))
+    assert installed.path.is_relative_to(tmp_path / "node-1")
+    assert installed.copy == SourceFiles.read(tmp_path / "my_voter.py").copy
+
+    (tmp_path / "my_voter.py").chmod(0o666)
     with pytest.raises(KeyFileError):
         install(tmp_path / "node-2", options)
 

@@ -159,11 +159,7 @@ def test_restore_uses_its_copy_of_the_settings_only_if_the_host_lacks_them(
     assert (Path(str(config.policy.file), "rules.toml").read_text(), config.log.level) == (RULES, "debug")
 
 
-def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(
-    node_dir: Path, settings: Path, tmp_path: Path
-) -> None:
-    http = 'protocol = "opa"\nurl = "http://localhost:1/v1/data/allow"\ntoken_file = "rules.toml"\n'
-    settings.write_text(f'[policy]\nkind = "http"\n[policy.http]\n{http}')
+def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(node_dir: Path, tmp_path: Path) -> None:
     pins.pin(node_dir, "alice", KEY)
     back_up(node_dir, tmp_path / "backup", PASSPHRASE)
     back_up(node_dir, tmp_path / "data", None)
@@ -173,11 +169,11 @@ def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(
     with pytest.raises(BackupError):
         restore_settings(tmp_path / "data", target, lambda: PASSPHRASE)
     for _ in range(2):
-        (token, recovered), unpinned = restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)
-    assert sorted(target.iterdir()) == [token, recovered]
-    assert (token.read_text(), token.stat().st_mode & 0o077) == (RULES, 0)
+        (rules, recovered), unpinned = restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)
+    assert sorted(target.rglob("*")) == [rules.parent, rules, recovered]
+    assert rules.read_text() == RULES
     tables = read_settings(recovered)
-    assert (tables["policy"].http.token_file, "pinned_keys" in tables, unpinned) == (str(token), False, {"alice": KEY})
+    assert (tables["policy"].file, "pinned_keys" in tables, unpinned) == (str(rules.parent), False, {"alice": KEY})
     recovered.write_text(POLICY)
     with pytest.raises(BackupError):
         restore_settings(tmp_path / "backup", target, lambda: PASSPHRASE)

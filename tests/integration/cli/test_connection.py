@@ -91,7 +91,9 @@ def test_cluster_selection_with_unknown_or_ambiguous_directory_asks_for_dir(
 def test_policy_test_next_to_node_directory_does_not_load_its_policy(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    assert main(["init", str(tmp_path / "cluster"), "--nodes", "1", "--policy", "python:mine:decide"]) == 0
+    voter = tmp_path / "mine.py"
+    voter.write_text("def vote(proposal): pass")
+    assert main(["init", str(tmp_path / "cluster"), "--nodes", "1", "--policy", str(voter)]) == 0
     (tmp_path / "cluster" / "node-1").rename(tmp_path / "vendor")
     shutil.rmtree(tmp_path / "cluster")
     monkeypatch.chdir(tmp_path)

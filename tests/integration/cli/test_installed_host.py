@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grp
 import io
 import os
 import time
@@ -18,7 +19,7 @@ from replication._util.errors import KeyFileError
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
 from replication.admin.hosts import host_services
-from replication.admin.issuer import administration
+from replication.admin.issuer import administration, joining
 from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.joining import UNFINISHED_FILE, JoinOptions
 from replication.admin.issuer.tokens import Charter, Token
@@ -110,6 +111,28 @@ def test_join_with_wait_reads_token_file_until_its_token_works(
     join(genesis, expired=expired, token_file=file, waits=True)
     assert contents == []
     assert installed_host.AGENTS_GENESIS.exists()
+
+
+@pytest.mark.parametrize("can_load", [True, False])
+def test_join_with_voter_file_leaves_its_import_to_the_unit_and_then_uses_the_token(
+    can_load: bool, token: Token, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imported, used, arguments = (tmp_path / name for name in ("imported", "used", "arguments"))
+    (tmp_path / "my_voter.py").write_text(f"open({str(imported)!r}, 'w')")
+    loader = ("sh", "-c", f'echo "$@" >{arguments}; exit {int(not can_load)}', "sh")
+    monkeypatch.setattr(host_services, "LOAD_POLICY", loader)
+    monkeypatch.setattr(installed_host, "CONFIG_DIR", tmp_path)
+    monkeypatch.setattr("grp.getgrnam", lambda _: grp.getgrgid(os.getegid()))
+
+    async def use_token(*_: object) -> None:
+        used.touch()
+        raise TokenExpiredError("The token has expired.")
+
+    monkeypatch.setattr(joining, "join", use_token)
+    text = msgspec.structs.replace(token, role=Role.NODE).text
+    assert main(["join", text, "--address", "a:1", "--policy", str(tmp_path / "my_voter.py")]) != ExitCode.OK
+    assert (imported.exists(), used.exists(), list(tmp_path.rglob("*.toml"))) == (False, can_load, [])
+    assert arguments.read_text().split() == ["acp-node@crew.service", str(tmp_path / "crew" / "settings.toml")]
 
 
 def test_join_with_web_key_that_another_user_can_redirect_raises(token: Token, tmp_path: Path) -> None:

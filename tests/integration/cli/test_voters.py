@@ -16,6 +16,8 @@ from nacl.signing import VerifyKey
 from tests.integration.cli.fake_cluster import FakeCluster
 
 from replication._util.codec import encode
+from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.local.rules_file import read_rules
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.protocol.schema.epochs import Replace, UpdateRules, apply_change
@@ -26,6 +28,7 @@ from replication.ui.text.entries import read_change
 RULES = ClusterRules(
     majority_threshold=Fraction(3, 5),
     max_active_proposals=50,
+    protocol_version=2,
     approval=ApprovalRules(
         groups={"human": frozenset({"node-2", "node-4"})},
         actions={"wipe.all": ActionRules(threshold=Fraction(3, 4), requires={"human": 1})},
@@ -42,8 +45,10 @@ def change_in(proposed: dict[str, Any]) -> Any:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    """Yield a fake cluster whose voting rules have been changed once."""
-    with FakeCluster(tmp_path_factory.mktemp("fake") / "cluster") as fake:
+    """Yield a fake cluster of protocol 2 whose voting rules have been changed once."""
+    directory = tmp_path_factory.mktemp("fake") / "cluster"
+    provision_cluster(directory, nodes=4, rules=ClusterRules(protocol_version=2))
+    with FakeCluster(directory) as fake:
         record = fake.recorder()
         proposal_id = record.change(UpdateRules(RULES))
         fake.state.epochs, fake.state.certificate = record.epochs(), record.certificate(proposal_id).decode()
@@ -73,6 +78,18 @@ def test_rules_show_output_is_valid_input_for_rules_propose(acp: Run, tmp_path: 
     assert isinstance(change, UpdateRules)
     assert change.rules.max_active_proposals == 60
     assert (change.rules.approval, change.rules.majority_threshold) == (RULES.approval, RULES.majority_threshold)
+
+
+@pytest.mark.parametrize(("text", "version"), [("", 2), ("allow_vote_change = true", 2), ("protocol_version = 3", 3)])
+def test_rules_propose_raises_the_protocol_version_only_if_the_file_states_it(
+    acp: Run, tmp_path: Path, text: str, version: int
+) -> None:
+    file = tmp_path / "rules.toml"
+    file.write_text(text, encoding="utf-8")
+    assert read_rules(file, 2).protocol_version == version
+    assert (
+        change_in(json.loads(acp("admin", "rules", "propose", str(file), "--json"))).rules.protocol_version == version
+    )
 
 
 def test_rules_propose_with_out_of_range_window_fails_locally(

@@ -1,34 +1,23 @@
-"""Tests of Python policies and of the log of policy errors."""
+"""Tests of the import of the operator's functions, and of the log of policy errors."""
 
 from __future__ import annotations
 
-import asyncio
+import inspect
 import logging
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.policy.evaluations import encoded_call, evaluate_now
+from tests.support.policy.evaluations import evaluate_now
 
-from replication._util.limits import MAX_TEXT
-from replication.consensus import VoteValue
 from replication.errors import OperatorError
-from replication.policy.engine import (
-    PolicyErrorLog,
-    PolicyResult,
-    ProposalInput,
-    PythonPolicy,
-    import_function,
-    load_python_policy,
-)
+from replication.policy.engine import PolicyErrorLog, ProposalInput, import_function
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-
-APPROVE = VoteValue.APPROVE
-REJECT = VoteValue.REJECT
+from replication.policy.voter import call_voter
 
 
 def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> ProposalInput:
@@ -59,137 +48,29 @@ def test_policy_error_is_operator_error_with_stable_code() -> None:
     assert PolicyError.reason == "POLICY_INVALID"
 
 
-# ----------------------------------------------------------------------------------------------------- python
-
-
-def evaluation_of(policy: PythonPolicy, action: str = "quarantine") -> Evaluation:
-    return evaluate_now(policy, encoded_call("pay", {}) if action == "permit" else incident(action=action))
-
-
-def returning(result: object) -> PythonPolicy:
-    return PythonPolicy(lambda policy_input: result)
-
-
-@pytest.mark.parametrize(
-    ("action", "result", "answer", "reason"),
-    [
-        *(("permit", word, word, "") for word in ("allow", "deny", "review")),
-        *(("quarantine", word, word, "") for word in ("approve", "reject", "abstain", "none", REJECT)),
-        ("permit", None, "review", ""),
-        ("permit", ("review", "new payee"), "review", "new payee"),
-        ("quarantine", None, "none", ""),
-        ("quarantine", PolicyResult(APPROVE, "why"), "approve", "why"),
-    ],
-)
-def test_python_policy_with_supported_return_value_converts_it(
-    action: str, result: object, answer: str, reason: str
+def test_import_function_accepts_only_importable_functions_of_one_argument(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert evaluation_of(returning(result), action) == Evaluation(Answer(answer), reason)
-
-
-@pytest.mark.parametrize(
-    ("action", "wrong", "right"),
-    [
-        ("permit", APPROVE, "allow"),
-        ("permit", "reject", "deny"),
-        ("permit", "abstain", "review"),
-        ("permit", "none", "review"),
-        ("release", "allow", "approve"),
-        ("release", "deny", "reject"),
-        ("release", "review", "none"),
-    ],
-)
-def test_python_policy_with_the_other_vocabulary_fails_and_names_the_right_word(
-    action: str, wrong: str, right: str
-) -> None:
-    evaluation = evaluation_of(returning(wrong), action)
-    assert (evaluation.answer, f'"{right}"' in evaluation.reason) == ("error", True)
-
-
-class Unprintable:
-    def __repr__(self) -> str:
-        raise RuntimeError
-
-
-async def asynchronous(policy_input: object) -> str:
-    return "approve"
-
-
-BAD_VALUE: Any = ["approve"]
-BAD_REASON: Any = 7
-
-
-@pytest.mark.parametrize(
-    "result",
-    [
-        *(
-            True,
-            1,
-            "Approve",
-            "invalid",
-            "",
-            ("Approve", "why"),
-            ("approve", 1),
-            {"vote": "approve"},
-            [],
-            Unprintable(),
-        ),
-        *(PolicyResult(BAD_VALUE, "x"), PolicyResult(APPROVE, BAD_REASON)),
-    ],
-)
-def test_python_policy_with_unsupported_return_value_fails(result: object) -> None:
-    evaluation = evaluation_of(returning(result))
-    assert evaluation.answer is Answer.ERROR
-    assert "must" in str(evaluation.diagnostics[0])
-
-
-def test_python_policy_returning_coroutine_votes_when_awaited() -> None:
-    pending = PythonPolicy(lambda policy_input: asynchronous(policy_input)).evaluate(incident())
-    assert asyncio.iscoroutine(pending)
-    assert asyncio.run(pending).answer is Answer.APPROVE
-
-
-@pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
-def test_python_policy_raising_exception_fails(error: BaseException) -> None:
-    def fail(policy_input: object) -> None:
-        raise error
-
-    evaluation = evaluation_of(PythonPolicy(fail))
-    assert evaluation.answer is Answer.ERROR
-    assert type(error).__name__ in str(evaluation.diagnostics[0])
-
-
-def test_python_policy_with_overlong_or_unencodable_reason_sanitizes_it() -> None:
-    choice = evaluation_of(returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1))))
-    assert choice.reason.endswith("é…")
-    assert len(choice.reason) == MAX_TEXT
-    longest = PolicyResult(APPROVE, "é" * MAX_TEXT)
-    assert evaluation_of(returning(longest)).reason == longest.reason
-    assert evaluation_of(returning(PolicyResult(APPROVE, "a\ud800b"))).reason == "a?b"
-
-
-def test_load_python_policy_accepts_only_importable_functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "acp_test_policy.py").write_text(
-        "def decide(paper): return 'reject'\nasync def later(paper): return None\n"
-        "class Holder: decide = decide\nN = 1\n"
+        "def decide(proposal, more=1): return 'reject'\nasync def later(proposal): return None\n"
+        "class Holder: decide = decide\nN = 1\ndef none(): pass\ndef named(*, proposal): pass\n"
     )
     (tmp_path / "acp_test_broken.py").write_text("raise SystemExit(1)\n")
     monkeypatch.syspath_prepend(tmp_path)
 
-    load = load_python_policy
-    assert evaluation_of(load("acp_test_policy:decide")).answer is Answer.REJECT
-    assert evaluation_of(load("acp_test_policy:Holder.decide")).answer is Answer.REJECT
-    load("acp_test_policy:later")
-    with pytest.raises(PolicyError):
-        import_function("acp_test_policy:later", "check.entry")
+    for name in "decide", "Holder.decide":
+        assert import_function(f"acp_test_policy:{name}", "The function")(incident()) == "reject"
+    assert inspect.iscoroutinefunction(import_function("acp_test_policy:later", "The function"))
     for entry, expected in {
-        "acp_test_policy:N": "not a function",
-        "acp_test_policy:absent": "has no attribute 'absent'",
+        "acp_test_policy:N": "must be a function",
+        "acp_test_policy:none": "one argument",
+        "acp_test_policy:named": "one argument",
+        "acp_test_policy:absent": "acp_test_policy.py has no function absent",
         "acp_test_absent:decide": "cannot be imported: ModuleNotFoundError",
-        "acp_test_broken:decide": "cannot be imported: SystemExit",
+        "acp_test_broken:decide": "cannot be imported: SystemExit at acp_test_broken.py:1",
     }.items():
         with pytest.raises(PolicyError, match=expected):
-            load(entry)
+            import_function(entry, "The function")
 
 
 # ---------------------------------------------------------------------------------------------------- the log
@@ -223,7 +104,9 @@ def test_policy_error_log_with_several_errors_writes_one_short_warning(caplog: p
 )
 def test_policy_error_log_never_quotes_evidence(failing: Any, caplog: pytest.LogCaptureFixture) -> None:
     policy_input = incident({"x": "DE00 SECRET 1234"})
-    evaluation = (PythonPolicy(failing) if callable(failing) else policy(rule(failing))).evaluate(policy_input)
+    evaluation = (
+        call_voter(failing, policy_input) if callable(failing) else policy(rule(failing)).evaluate(policy_input)
+    )
     assert isinstance(evaluation, Evaluation)
     assert evaluation.diagnostics
     PolicyErrorLog("test").add(policy_input, evaluation)
@@ -250,8 +133,3 @@ def test_rule_error_for_hostile_evidence_is_one_short_line() -> None:
     evaluation = evaluate_now(policy(rule("evidence[evidence.k] == 1")), incident({"k": "a\nb" + "c" * 1000}))
     assert str(evaluation.diagnostics[0]).isprintable()
     assert len(str(evaluation.diagnostics[0])) < 300
-
-
-def test_python_policy_raising_exception_names_the_place_but_no_value() -> None:
-    reason = evaluation_of(PythonPolicy(lambda _: int("secret"))).reason
-    assert reason.rstrip("0123456789") == "the policy raised ValueError at test_engine.py:"

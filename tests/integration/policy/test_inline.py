@@ -17,6 +17,7 @@ from tests.support.policy.conversations import Entries, declared, ran, transcrip
 from tests.support.policy.costly_calls import FAMILIES
 from tests.support.policy.costly_calls import POLICY as COSTLY_POLICY
 from tests.support.policy.evaluations import encoded_call
+from tests.support.policy.function_policies import function_policy
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, record
 from replication.policy.cel import Expression
@@ -293,22 +294,18 @@ def test_rules_that_are_long_together_are_refused() -> None:
     assert with_rules(*["true || " * 80 + "true"] * 7) is None
 
 
-@pytest.mark.parametrize(
-    "table",
-    ['[[check]]\nname = "own"\nentry = "tests.support.policy.scripted_policy:check"', '[judge]\nmodel = "openai:a"'],
-)
-def test_policy_with_custom_code_or_a_judge_is_not_loaded_into_the_node(tmp_path: Path, table: str) -> None:
-    (tmp_path / "policy.toml").write_text(table)
-    assert PolicyProcess(SETTINGS, tmp_path).load_inline(2**24) is None
+def test_policy_with_custom_code_is_not_loaded_into_the_node(tmp_path: Path) -> None:
+    settings = function_policy(tmp_path, check="tests.support.policy.scripted_policy:check")
+    assert PolicyProcess(settings, tmp_path).load_inline(2**24) is None
 
 
-def test_worker_leaves_memory_to_the_node_only_if_the_node_evaluates_calls(directory: Path) -> None:
+def test_worker_leaves_memory_to_the_node_only_if_the_node_evaluates_calls(directory: Path, tmp_path: Path) -> None:
     async def start(settings: PolicySettings) -> None:
         process = PolicyProcess(settings, directory, memory_bytes=2**30, inline_bytes=2**30 - 2**24)
         await process.start()
         await process.end()
 
-    asyncio.run(start(PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")))
+    asyncio.run(start(function_policy(tmp_path, check="tests.support.policy.scripted_policy:check")))
     with pytest.raises(PolicyError):
         asyncio.run(start(SETTINGS))
 

@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from tests.support.policy.function_policies import function_policy
 
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
@@ -62,11 +63,9 @@ def incident(proposer: str = "node-1", **evidence: object) -> ProposalInput:
     return ProposalInput(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
 
 
-@pytest.fixture
-def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PolicySettings:
-    (tmp_path / "tried_policy.py").write_text(CODE, encoding="utf-8")
-    monkeypatch.syspath_prepend(str(tmp_path))
-    return PolicySettings(PolicyKind.PYTHON, entry="tried_policy:decide")
+def voter(directory: Path, seconds: int = 60, text: str = CODE) -> PolicySettings:
+    (directory / "tried_policy.py").write_text(text, encoding="utf-8")
+    return function_policy(directory, voter="tried_policy:decide", voter_seconds=seconds)
 
 
 @pytest.fixture
@@ -75,15 +74,15 @@ def rules(tmp_path: Path) -> PolicySettings:
     return PolicySettings(PolicyKind.FILE, file=str(tmp_path / "rules.toml"))
 
 
-def test_policy_worker_restarts_after_hang_or_exit(code: PolicySettings, capfd: pytest.CaptureFixture[str]) -> None:
-    with policy_evaluator(code, Path(), 60.0) as (evaluate, _):
+def test_policy_worker_restarts_after_hang_or_exit(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    with policy_evaluator(voter(tmp_path), Path()) as (evaluate, _):
         first = evaluate(incident(do="pid"))
         gone = evaluate(incident(do="exit"))
         raised = evaluate(incident(do="raise"))
         approved = evaluate(incident(do="approve"))
         deaf = evaluate(incident(do="read"))
         last = evaluate(incident(do="pid"))
-    with policy_evaluator(code, Path(), 1.0) as (evaluate, _):
+    with policy_evaluator(voter(tmp_path, 1), Path()) as (evaluate, _):
         hung = evaluate(incident(do="loop"))
     assert hung.answer is Answer.ERROR
     assert "did not finish within 1 s" in str(hung.diagnostics[0])
@@ -110,18 +109,17 @@ def is_running(pid: int) -> bool:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("def other(): pass", "has no attribute 'decide'"),
+        ("def other(): pass", "has no function decide"),
         ("raise RuntimeError('out of order')", "out of order"),
         ("while True: pass", "not imported within 3 s"),
         ("import os; os._exit(5)", "exited while importing"),
     ],
 )
-def test_policy_worker_with_unloadable_python_policy_raises_policy_error(
-    code: PolicySettings, tmp_path: Path, text: str, words: str, monkeypatch: pytest.MonkeyPatch
+def test_policy_worker_with_unloadable_voter_function_raises_policy_error(
+    tmp_path: Path, text: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "tried_policy.py").write_text(text, encoding="utf-8")
     monkeypatch.setattr(policy_process, "LOAD_SECONDS", 3 if "while" in text else 30)
-    process = PolicyProcess(code, Path())
+    process = PolicyProcess(voter(tmp_path, text=text), Path())
     with pytest.raises(PolicyError, match=words):
         asyncio.run(process.start())
 
@@ -176,9 +174,9 @@ def test_policy_queue_with_fatal_input_in_batch_restarts_worker_once(rules: Poli
     asyncio.run(scenario())
 
 
-def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(code: PolicySettings) -> None:
+def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(tmp_path: Path) -> None:
     async def scenario() -> list[Evaluation]:
-        process = PolicyProcess(code, Path())
+        process = PolicyProcess(voter(tmp_path), Path())
         evaluations = await process.evaluate([incident(do="sleep"), incident(do="approve")])
         await process.end()
         return evaluations
@@ -187,8 +185,8 @@ def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(code: 
     assert evaluation.cpu_seconds < 0.05
 
 
-def test_policy_worker_with_timeout_while_waiting_charges_no_restart(code: PolicySettings) -> None:
-    with policy_evaluator(code, Path(), 0.6) as (evaluate, _):
+def test_policy_worker_with_timeout_while_waiting_charges_no_restart(tmp_path: Path) -> None:
+    with policy_evaluator(voter(tmp_path, 1), Path()) as (evaluate, _):
         evaluation = evaluate(incident(do="hang"))
     assert evaluation.is_lost
     assert evaluation.cpu_seconds < 0.05
@@ -200,8 +198,7 @@ def test_policy_worker_with_timeout_while_waiting_charges_no_restart(code: Polic
 class Slow(PolicyProcess):
     """A fake policy worker that approves inputs when released, and times out on inputs marked slow."""
 
-    def __init__(self, kind: str) -> None:
-        self.kind = PolicyKind(kind)
+    def __init__(self) -> None:
         self.name = "slow"
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
@@ -222,12 +219,11 @@ async def until(condition: object) -> None:
         await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("kind", ["file", "python"])
-def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> None:
+def test_policy_queue_flooded_by_one_proposer_still_serves_others() -> None:
     """Fifty proposals from one voter do not delay the evaluation of other voters' proposals."""
 
     async def scenario() -> None:
-        process = Slow(kind)
+        process = Slow()
         answers: dict[str, Answer] = {}
         queue = PolicyQueue[str](
             [process], lambda key: key != "gone", lambda key, evaluation: answers.update({key: evaluation.answer})
@@ -252,7 +248,7 @@ def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> 
 
 def test_policy_queue_answers_each_input_once_in_order() -> None:
     async def scenario() -> None:
-        process = Slow("file")
+        process = Slow()
         answers = []
         queue = PolicyQueue[str](
             [process], lambda _: True, lambda key, evaluation: answers.append((key, evaluation.answer))
@@ -269,7 +265,7 @@ def test_policy_queue_answers_each_input_once_in_order() -> None:
 
 def test_policy_that_loads_into_more_than_its_memory_is_rejected(tmp_path: Path) -> None:
     async def start() -> None:
-        settings = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
+        settings = function_policy(tmp_path, check="tests.support.policy.scripted_policy:check")
         process = PolicyProcess(settings, tmp_path, memory_bytes=16 * 2**20)
         await process.start()
         await process.end()

@@ -1,10 +1,14 @@
-"""A Python policy whose verdicts reveal the transcript that it received."""
+"""A custom check that reveals the transcript that it received."""
 
 from __future__ import annotations
 
+import os
 from hashlib import sha256
+from pathlib import Path
 
-from replication.policy import ProposalInput, ToolCallInput, Transcript
+from replication.policy import Finding, ToolCallInput, Transcript
+
+DIRECTORY_VARIABLE = "DESCRIBED_TRANSCRIPTS"
 
 
 def describe(transcript: Transcript | None) -> str:
@@ -14,9 +18,14 @@ def describe(transcript: Transcript | None) -> str:
     return f"{len(transcript)} entries, {sha256(repr(list(transcript)).encode()).hexdigest()[:16]}"
 
 
-def decide(call: ToolCallInput | ProposalInput) -> tuple[str, str]:
-    """Give the verdict that the tool's name selects, and approve every proposal."""
-    if isinstance(call, ProposalInput):
-        return "approve", ""
-    tool = call.tool
-    return tool if tool in ("review", "deny") else "allow", describe(call.transcript)
+def description_file(voter: str, call_id: str) -> Path:
+    """Return the file with a voter's description of a call that it allowed. Only an objection can give a reason."""
+    return Path(os.environ[DIRECTORY_VARIABLE]) / f"{voter}-{call_id}.txt"
+
+
+def check(call: ToolCallInput) -> Finding | None:
+    """Give the verdict that the tool's name selects, and describe the transcript."""
+    if call.tool in ("review", "deny"):
+        return Finding("own", describe(call.transcript), deny=call.tool == "deny")
+    description_file(call.voter, call.call_id).write_text(describe(call.transcript))
+    return None

@@ -50,6 +50,12 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "node": {"settings": {"policy": {"file": "a.toml"}}, "files": {"a.toml": ""}}}, "kind"),
     ({**TRIAL, "node": {"settings": {"policy": {"kind": "file", "file": "a.toml"}}}}, "policy.file"),
     ({**TRIAL, "node": {"settings": {"policy": {"kind": "manual"}}, "files": {"a.toml": ""}}}, "a.toml"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "python", "entry": "a:b"}}}}, "[voter]"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "http", "http": {"url": "a"}}}}}, "[[check]]"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "files"}}}}, "policy.kind"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "file", "entry": "a:b"}}}}, "policy.entry"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "file", "http": {"url": "a"}}}}}, "policy.http"),
+    ({**TRIAL, "node": {"files": {"a.toml": 'agents = ["a"]\n[judge]\n'}}}, "[judge]"),
     ({**TRIAL, "node": {"files": {"policy.yaml": ""}}}, "policy.yaml"),
     ({**TRIAL, "node": {"files": {"checks.py": ""}}}, "checks.py"),
     ({**TRIAL, "node": {"files": {"acp-node-1.toml": ""}}}, "acp-node-1.toml"),
@@ -109,9 +115,16 @@ SEVERAL_FILES = {
     "support.toml": 'agents = ["support"]\n',
     "checks.py": "def limit(call):\n    return None\n",
 }
+VOTER_FILES = {
+    "policy.toml": '[voter]\nentry = "my_voter:vote"\n',
+    "my_voter.py": "from scores import vote\n",
+    "scores.py": "def vote(proposal):\n    return None\n",
+}
 
 
-@pytest.mark.parametrize(("files", "loaded"), [({}, {"policy.toml"}), (SEVERAL_FILES, set(SEVERAL_FILES))])
+@pytest.mark.parametrize(
+    ("files", "loaded"), [({}, {"policy.toml"}), (SEVERAL_FILES, set(SEVERAL_FILES)), (VOTER_FILES, set(VOTER_FILES))]
+)
 def test_chart_config_map_is_a_policy_of_exactly_the_given_files(
     tmp_path: Path, files: dict[str, str], loaded: set[str]
 ) -> None:

@@ -6,7 +6,6 @@ No such attacker can cast a vote, displace a peer or supply a verdict.
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,11 +20,7 @@ from unittest.mock import patch
 import grpc
 import msgspec
 import pytest
-from cryptography import x509
-from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
 from tests.integration.cli.fake_cluster import Service, State
-from tests.support.policy.policy_servers import ServerKey, http_policy, scripted_server, server_key
 from tests.support.protocol.approvers import Phone
 from tests.support.protocol.certificates import issue
 from tests.support.real_cluster import (
@@ -38,8 +33,6 @@ from tests.support.real_cluster import (
 )
 
 from replication._util.codec import decode, encode
-from replication._util.files import write_private
-from replication.admin.enrollment.provision import configure
 from replication.api import messages
 from replication.api.client import Client, ClientConfig, resolve
 from replication.api.key_proofs import HELLO_KEY, SIGNATURE_KEY, metadata_value
@@ -53,7 +46,6 @@ from replication.errors import (
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEIGHT_BYTES, HEIGHT_KEY, frame_of
 from replication.node.setup.directory import NodeDirectory
 from replication.node.setup.voter_keys import VoterKeys
-from replication.policy.remote.connection import pin_of
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import create_intermediate
@@ -385,30 +377,3 @@ def test_quorum_of_false_nodes_supplies_no_verdict_and_misleads_no_peer_operator
 
 def _has_logged(cluster: Cluster, text: str) -> bool:
     return text in cluster.log("node-1")
-
-
-def test_false_policy_server_with_minted_certificate_supplies_no_verdict(tmp_path: Path) -> None:
-    requests = []
-
-    async def allow(request: Request) -> Response:
-        requests.append(request)
-        return JSONResponse({"result": True})
-
-    token_file = tmp_path / "token"
-    write_private(token_file, secrets.token_hex(32).encode())
-    with provisioned_cluster(tmp_path / "cluster", nodes=1, start=False) as cluster, ExitStack() as stack:
-        minted = ServerKey(tmp_path / "false.crt", tmp_path / "false.key", "")
-        for file, content in zip(minted[:2], Attacker(cluster).mint(Role.NODE, "node-1"), strict=False):
-            file.write_bytes(content)
-        server = stack.enter_context(scripted_server(allow, minted.context()))
-        url = f"https://localhost:{server.port}/v1/data/allow"
-        policy = http_policy("opa", url, pinned_keys=(server_key(tmp_path).pin,), token_file=str(token_file))
-        configure(cluster.node_dir("node-1"), policy=policy)
-        cluster.start()
-        cluster.start_gate()
-        permits = cluster.permits()
-        with pytest.raises(PermitUnavailableError, match="pinned_keys"):
-            permits.permit("agent-x", "wipe", {}, wait=False)
-        presented = pin_of(x509.load_pem_x509_certificate(minted.certificate.read_bytes()))
-        until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the server's key")
-        assert requests == [], "the server received neither the call nor the voter's token"

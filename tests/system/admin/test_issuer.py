@@ -387,13 +387,13 @@ def test_join_repeated_needs_no_issuer_and_applies_settings(tmp_path: Path) -> N
     with Site(tmp_path, ("node-1",)).serving() as site:
         token = site.token(Role.NODE, "node-1")
         site.join(token, "node-1")
-    (tmp_path / "node.toml").write_text('[policy]\nkind = "python"\nentry = "mine:decide"\n')
+    (tmp_path / "node.toml").write_text('[policy]\nkind = "file"\nfile = "mine.py"\n')
 
     settings = NodeOptions(settings_file=tmp_path / "node.toml")
     result = site.join(None, "node-1", token_file=tmp_path / "missing", node=settings, listen="127.0.0.1:1")
 
     config = read_config(tmp_path / "node-1" / "config.toml")
-    assert (result.is_new, config.policy.kind, config.listen) == (False, "python", "127.0.0.1:1")
+    assert (result.is_new, config.policy.kind, config.listen) == (False, "file", "127.0.0.1:1")
     assert trusted_epoch("", tmp_path / "node-1", result.epochs.genesis) == result.epochs.pins[-1]
     with pytest.raises(errors.TokenMismatchError):
         site.join(site.token(Role.VIEWER, "alice"), "node-1")

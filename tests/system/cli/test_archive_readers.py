@@ -24,7 +24,7 @@ def test_archived_decision_is_read_on_a_host_and_reported_elsewhere(make_cluster
     cluster = make_cluster(approving=True, rules=ARCHIVING_RULES)
     first = cluster.decide("released")
     cluster.decide("released", "release")
-    cluster.settle()
+    cluster.wait_for_all_votes(first)
     shown = cluster.acp("show", first.id, "--json").json
     archive_everything(cluster)
     node_dir = f"--node-dir={cluster.node_dir('node-2')}"

@@ -1,6 +1,6 @@
 """Transcripts on their way from callers to the policies of a real cluster.
 
-Three voters run a Python policy that reports the transcript. The fourth is manual and never allows a call, so
+Three voters run a custom check that reports the transcript. The fourth is manual and never allows a call, so
 every permit needs the verdicts of all three.
 """
 
@@ -25,7 +25,8 @@ from tests.support.enforcer.permits import (
     running_sidecar,
     signed_form,
 )
-from tests.support.policy.describing_policy import describe
+from tests.support.policy.describing_policy import DIRECTORY_VARIABLE, describe, description_file
+from tests.support.policy.function_policies import function_policy
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from acp_harness.faults.kinds.hosts import add_host
@@ -41,7 +42,7 @@ from replication.api import methods
 from replication.api.client import ClientConfig
 from replication.enforcer.permits.uploads import Uploads
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.permits import Permit, PermitRequest, SignedVerdicts
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
@@ -59,15 +60,20 @@ def conversation(topic: str, turns: int = 1, result_bytes: int = 10) -> list[dic
 
 
 def seen_in(permit: Permit | results.Permit) -> set[str]:
-    verdicts = decode(permit.text.encode(), Permit).verdicts
-    return {proof.verdict.reason for voter, proof in verdicts.items() if voter != "node-4"}
+    signed = decode(permit.text.encode(), Permit)
+    voters = signed.verdicts.keys() - {"node-4"}
+    return {description_file(voter, signed.request.call_id).read_text() for voter in voters}
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("transcripts")
-    policy = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.describing_policy:decide")
-    with provisioned_cluster(directory / "c", start=False, policy=policy) as running:
+    policy = function_policy(directory, check="tests.support.policy.describing_policy:check")
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        provisioned_cluster(directory / "c", start=False, policy=policy) as running,
+    ):
+        patch.setenv(DIRECTORY_VARIABLE, str(directory))
         configure(running.node_dir("node-4"), policy=PolicySettings())
         running.start()
         running.start_gate()
@@ -156,7 +162,7 @@ def test_denied_call_retried_with_longer_transcript_stays_denied_without_evaluat
     for turns in (1, 2):
         with pytest.raises(PermitDeniedError) as denial:
             client.permit("agent-5", "deny", {}, messages=conversation("deny", turns))
-        assert denial.value.reasons["node-1"] == describe(from_messages(conversation("deny", 1)))
+        assert denial.value.reasons["node-1"] == "own: " + describe(from_messages(conversation("deny", 1)))
 
 
 def post(sidecar: RunningSidecar, token: str, path: str, body: object) -> tuple[int, Any]:
@@ -223,7 +229,9 @@ class RawStream:
 
     def request(self, agent: str, transcript: Transcript) -> PermitRequest:
         now_ms = time.time_ns() // 1_000_000
-        request = request_for(self._cluster, now_ms, enforcer=self._enforcer, agent=agent, transcript=transcript.head)
+        request = request_for(
+            self._cluster, now_ms, enforcer=self._enforcer, agent=agent, tool="review", transcript=transcript.head
+        )
         self.outbox.put(RequestPermitsRequest(requests=[request.line]).SerializeToString())
         return request
 
@@ -236,7 +244,7 @@ class RawStream:
             response = RequestPermitsResponse.FromString(next(self._call))
             self.asked += response.missing_transcripts
             if response.verdicts:
-                return decode(response.verdicts, SignedVerdicts).verdicts[0].reason
+                return decode(response.verdicts, SignedVerdicts).verdicts[0].reason.removeprefix("own: ")
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import pytest
 from tests.support.node.memory_floods import peak_mib, send_unfinished_messages, single_node, upload, upload_from_many
 from tests.support.node.permit_streams import stream_to
 from tests.support.policy.conversations import TRUSTING
+from tests.support.policy.function_policies import function_policy
 
 from replication.cli.common.main import ExitCode
 from replication.node.setup.memory import WORKER_MIB
@@ -18,12 +19,18 @@ from replication.policy.settings import PolicyKind, PolicySettings
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 LEAST_MIB = 440
-POLICY = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:require_transcript")
+
+
+@pytest.fixture
+def policy(tmp_path: Path) -> PolicySettings:
+    return function_policy(tmp_path, check="tests.support.policy.scripted_policy:require_transcript")
 
 
 @pytest.mark.parametrize("at_once", [pytest.param(1, marks=pytest.mark.slow), 50])
-def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path, at_once: int) -> None:
-    with single_node(tmp_path / "c", LEAST_MIB, POLICY) as cluster:
+def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(
+    tmp_path: Path, policy: PolicySettings, at_once: int
+) -> None:
+    with single_node(tmp_path / "c", LEAST_MIB, policy) as cluster:
         upload_from_many(cluster, 50, 5, at_once)
         assert sum(peak_mib(cluster)) <= LEAST_MIB
         assert [verdict.value for verdict in upload(cluster, "newcomer", 1)] == ["allow"]
@@ -42,8 +49,10 @@ def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_me
 
 
 @pytest.mark.parametrize(("enforcers", "mib"), [(120, 4), (1, 500)])
-def test_node_with_unfinished_messages_disconnects_only_their_senders(tmp_path: Path, enforcers: int, mib: int) -> None:
-    with single_node(tmp_path / "c", LEAST_MIB, POLICY) as cluster, stream_to(cluster) as neighbor:
+def test_node_with_unfinished_messages_disconnects_only_their_senders(
+    tmp_path: Path, policy: PolicySettings, enforcers: int, mib: int
+) -> None:
+    with single_node(tmp_path / "c", LEAST_MIB, policy) as cluster, stream_to(cluster) as neighbor:
         for _ in range(250):  # The neighbor has sent more than the buffers may hold, but the node has read it.
             neighbor.ask("agent", arguments={"text": "x" * 59_000})
         asyncio.run(send_unfinished_messages(cluster, enforcers, mib * 2**20))
@@ -51,7 +60,7 @@ def test_node_with_unfinished_messages_disconnects_only_their_senders(tmp_path: 
         neighbor.ask("agent")
 
 
-def test_node_with_too_little_memory_for_its_workers_does_not_start(tmp_path: Path) -> None:
-    with single_node(tmp_path / "c", LEAST_MIB - 1, POLICY, start=False) as cluster:
+def test_node_with_too_little_memory_for_its_workers_does_not_start(tmp_path: Path, policy: PolicySettings) -> None:
+    with single_node(tmp_path / "c", LEAST_MIB - 1, policy, start=False) as cluster:
         result = cluster.acp("node", "run", "--node-dir", str(cluster.node_dir("node-1")))
     assert (result.code, f"at least {LEAST_MIB}" in result.err) == (ExitCode.OPERATOR, True)

@@ -8,17 +8,14 @@ import shutil
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from threading import Event
 from typing import Any
 
 import httpx2
 import pytest
-from starlette.requests import Request
-from starlette.responses import Response
 from tests.support import acp_processes
-from tests.support.policy.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
 
 from replication._util.files import write_private
@@ -43,9 +40,8 @@ def wait_for(name):
     while not (pathlib.Path(__file__).parent / name).exists():
         time.sleep(0.01)
 
-def decide(_):
+def check(_):
     wait_for("verdict")
-    return "allow"
 
 wait_for("import")
 """
@@ -228,8 +224,8 @@ def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
 ) -> None:
     (tmp_path / "waiting_policy.py").write_text(WAITING_POLICY)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    settings = '[policy]\nkind = "python"\nentry = "waiting_policy:decide"\n'
-    with mounted_cluster(tmp_path, 1, {"node.conf": settings}) as cluster:
+    check = '[[check]]\nname = "waiting"\nentry = "waiting_policy:check"\n'
+    with mounted_cluster(tmp_path, 1, {"node.conf": SETTINGS, "policy.toml": APPROVE_ALL + check}) as cluster:
         cluster.local.start()  # A forked test process would not read PYTHONPATH.
         until((tmp_path / "awaits-import").exists, "the policy is loading")
         assert [probe(cluster, "node-1", path)[0] for path in ("/livez", "/readyz")] == [200, 503]
@@ -248,27 +244,6 @@ def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
             (tmp_path / "verdict").touch()
             permit.result()
         assert cluster.wait_for_exit("node-1") == 0
-
-
-def test_node_is_not_ready_until_its_policy_server_answers_and_reports_a_rotated_token(tmp_path: Path) -> None:
-    is_up = False
-
-    async def respond(request: Request) -> Response:
-        await request.body()
-        return Response('{"result": true}', 200 if is_up else 503)
-
-    with ExitStack() as stack:
-        server = stack.enter_context(scripted_server(respond))
-        http = f'protocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/allow"\ntoken_file = "token"\n'
-        files = {"node.conf": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
-        cluster = stack.enter_context(mounted_cluster(tmp_path, 1, files))
-        cluster.start()
-        assert "policy server" in probe(cluster, "node-1", "/readyz")[1]
-        is_up = True
-        wait_for_readiness(cluster, "node-1")
-        project(tmp_path / "volume", files | {"token": secrets.token_hex(32)})
-        with cluster.client() as client:
-            until(lambda: (policy := client.status().policy) and policy.changed_files == ("token",), "a pending edit")
 
 
 def test_node_votes_while_its_monitoring_address_is_not_up(tmp_path: Path) -> None:

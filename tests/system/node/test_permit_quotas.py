@@ -16,6 +16,7 @@ import grpc
 import pytest
 from msgspec import Raw
 from tests.support.node.permit_streams import Stream, as_enforcer, stream_to
+from tests.support.policy.function_policies import function_policy
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication._util.codec import encode
@@ -24,7 +25,6 @@ from replication.api import messages, methods
 from replication.api.convert import from_message, to_message
 from replication.node.permits.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
 from replication.node.setup.config import PermitSettings
-from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.permits import PermitVerdict
 from replication.v1.permit_pb2 import RequestPermitsRequest
@@ -46,8 +46,9 @@ run(pathlib.Path(sys.argv[1]))
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    policy = PolicySettings(PolicyKind.PYTHON, entry="tests.support.policy.scripted_policy:decide")
-    with provisioned_cluster(tmp_path_factory.mktemp("quotas") / "c", start=False, nodes=1, policy=policy) as single:
+    directory = tmp_path_factory.mktemp("quotas")
+    policy = function_policy(directory, check="tests.support.policy.scripted_policy:check")
+    with provisioned_cluster(directory / "c", start=False, nodes=1, policy=policy) as single:
         configure(single.node_dir("node-1"), permits=PermitSettings(workers=2, timeout_seconds=120))
         single.start()
         yield single

@@ -12,7 +12,7 @@ from tests.support.enforcer.permits import running_sidecar
 from tests.support.enforcer.sidecar import ask
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from acp_harness.demo import COMPROMISED_POLICY
+from acp_harness.demo_agent import COMPROMISED_POLICY
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
 from replication.api.messages import ProposalInfo
@@ -54,7 +54,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("quarantine")
     (directory / "policy.toml").write_text(POLICY)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
-    policies = {"node-1": COMPROMISED_POLICY}
+    (directory / "compromised.toml").write_text(COMPROMISED_POLICY)
+    policies = {"node-1": PolicySettings(PolicyKind.FILE, str(directory / "compromised.toml"))}
     with provisioned_cluster(directory / "c", start=False, policy=policy, policies=policies, metrics=True) as cluster:
         cluster.start()
         cluster.start_gate()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,9 +12,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from starlette.requests import Request
-from starlette.responses import JSONResponse
-from tests.support.policy.policy_servers import scripted_server
+from tests.support.policy.function_policies import function_policy
 from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
@@ -22,7 +21,6 @@ from agent_consensus.errors import PermitUnavailableError
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin.enrollment import pins
-from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.client import Client, resolve
 from replication.api.messages import PolicyInfo, ReloadPolicyRequest
 from replication.cli.common.main import ExitCode
@@ -43,8 +41,9 @@ deny = { when = "true", reason = "no secrets" }
 MODULE = """\
 import os, pathlib, time
 from reload_limits import LIMIT
+from replication.policy import Finding
 
-def decide(call):
+def check(call):
     tool = call.tool
     if tool == "crash":
         os._exit(3)
@@ -54,23 +53,23 @@ def decide(call):
         while not marker.exists():
             time.sleep(0.01)
         time.sleep(1)  # Outlast the time that a stopped worker gets to exit.
-        return "allow"
-    return "allow" if call.arguments["amount"] < LIMIT else "deny"
+        return None
+    return None if call.arguments["amount"] < LIMIT else Finding("own", "too much", deny=True)
 """
 
 DENY_LIST_MODULE = """\
 import pathlib, time
-from replication.policy import PolicyResult
+from replication.policy import Finding
 
 DENIED = pathlib.Path(__file__).with_name("denied.txt").read_text().split()
 
-def decide(call):
+def check(call):
     if "marker" in call.arguments:
         marker = pathlib.Path(call.arguments["marker"])
         marker.with_name(call.voter).touch()
         while not marker.exists():
             time.sleep(0.01)
-    return PolicyResult("deny", "listed", 3600) if call.tool in DENIED else "allow"
+    return Finding("own", "listed", deny=True) if call.tool in DENIED else None
 """
 
 
@@ -94,7 +93,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def cluster(shared: Cluster) -> Cluster:
     """Return the cluster, with a policy file that approves everything."""
     is_edited = rules(shared).read_text() != APPROVE_ALL
-    if is_edited or any(info.kind != "file" or info.pending_change for info in policies(shared)):
+    if is_edited or any(
+        info.kind != "file" or "own" in info.checks or info.pending_change for info in policies(shared)
+    ):
         rules(shared).write_text(APPROVE_ALL)
         reload(shared, "--policy", str(rules(shared)), "--force")
     return shared
@@ -120,18 +121,24 @@ def reload(cluster: Cluster, *options: str) -> None:
     assert result.code == ExitCode.OK, result.err
 
 
+def install_check(cluster: Cluster, entry: str) -> None:
+    """Activate a check whose module is installed. Nodes would run their own copy of a module beside the policy."""
+    (directory := cluster.directory.with_name("checks")).mkdir(exist_ok=True)
+    reload(cluster, "--policy", str(function_policy(directory, check=entry).file))
+
+
 def install_module(cluster: Cluster, limit: int) -> None:
     cluster.directory.with_name("reload_policy.py").write_text(MODULE)
     cluster.directory.with_name("reload_limits.py").write_text(f"LIMIT = {limit}\n")
-    reload(cluster, "--policy", "python:reload_policy:decide")
+    install_check(cluster, "reload_policy:check")
 
 
 def install_deny_list(cluster: Cluster, tool: str) -> Path:
-    """Activate a Python policy that denies a tool, and return the data file that lists the tool."""
+    """Activate a check that denies a tool, and return the data file that lists the tool."""
     denied = cluster.directory.with_name("denied.txt")
     denied.write_text(tool)
     cluster.directory.with_name("deny_list.py").write_text(DENY_LIST_MODULE)
-    reload(cluster, "--policy", "python:deny_list:decide")
+    install_check(cluster, "deny_list:check")
     return denied
 
 
@@ -231,13 +238,12 @@ def test_reload_of_invalid_source_file_is_reported_until_the_next_edit(cluster: 
 def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: Cluster) -> None:
     node_dir = cluster.node_dir("node-1")
     config = node_dir / "config.toml"
-    url = f"http://127.0.0.1:{pick_free_ports(1)[0]}/v1/data/acp"
-    server = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "{url}"'
-    with edited(config, 'kind = "file"\nfile = "policy"', server):
+    before = policies(cluster)[0].digest
+    with edited(config, 'file = "policy"', 'file = "misspelled.toml"'):
         cluster.signal("node-1", signal.SIGHUP)
-        until(lambda: "has no answer" in policies(cluster)[0].load_error)
-        assert policies(cluster)[0].kind == "file"
-        with edited(config, "/v1/data/acp", "/v1/data/corrected"):
+        until(lambda: "misspelled.toml" in policies(cluster)[0].load_error)
+        assert policies(cluster)[0].digest == before
+        with edited(config, "misspelled.toml", "policy/rules.toml"):
             until(lambda: policies(cluster)[0].pending_change and not policies(cluster)[0].load_error)
     added = node_dir / "policy" / "added.toml"
     added.write_text('agents = ["trial"]\nmode = "shadow"')
@@ -286,32 +292,6 @@ def test_reload_with_pinned_key_activates_files_of_that_node_only(cluster: Clust
         everywhere = run_acp(*command, directory=remote)
         assert everywhere.code != ExitCode.OK
         assert [row["result"] for row in everywhere.json] == ["reloaded", "failed", "failed", "failed"]
-
-
-def test_reload_to_live_policy_server_lets_server_decide(cluster: Cluster, permits: PermitClient) -> None:
-    denied = {"get_secret"}
-
-    async def respond(request: Request) -> JSONResponse:
-        tool = (await request.json())["input"]["evidence"]["tool"]
-        return JSONResponse({"result": {"answer": "deny", "reason": "by the server"} if tool in denied else True})
-
-    with scripted_server(respond) as server, ExitStack() as stack:
-        table = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/acp"'
-        for node in cluster.ids:
-            config = cluster.node_dir(node) / "config.toml"
-            stack.enter_context(edited(config, 'kind = "file"\nfile = "policy"', table))
-        reload(cluster)
-        assert {(info.kind, info.pending_change, info.load_error) for info in policies(cluster)} == {
-            ("http", False, "")
-        }
-        permits.permit("asker", "pay", {})
-        with pytest.raises(PermitDeniedError, match="by the server"):
-            permits.permit("asker", "get_secret", {})
-
-        denied.clear()
-        reload(cluster)
-        permits.permit("asker", "get_secret", {})
-        assert not any(info.recent_errors for info in policies(cluster))
 
 
 def test_reload_to_new_approver_group_lets_group_decide(
@@ -380,7 +360,7 @@ def test_reload_of_data_file_forgets_denials_of_old_policy(
 
 def test_reload_of_broken_module_warns_against_restart(cluster: Cluster) -> None:
     module = install_deny_list(cluster, "pay").with_name("deny_list.py")
-    with edited(module, "def decide", "def def decide"):
+    with edited(module, "def check", "def def check"):
         result = cluster.acp("policy", "reload")
         assert result.code == ExitCode.OPERATOR
         assert RESTART_WARNING in result.err
@@ -388,7 +368,7 @@ def test_reload_of_broken_module_warns_against_restart(cluster: Cluster) -> None
     until(lambda: not any(info.load_error for info in policies(cluster)))
 
 
-def test_python_policy_after_crash_runs_active_modules_and_reports_errors(
+def test_custom_check_after_crash_runs_active_modules_and_reports_errors(
     cluster: Cluster, permits: PermitClient
 ) -> None:
     install_module(cluster, 100)
@@ -399,10 +379,10 @@ def test_python_policy_after_crash_runs_active_modules_and_reports_errors(
     with pytest.raises(PermitDeniedError):
         permits.permit("payer", "pay", {"amount": 500})
 
-    with pytest.raises(PermitUnavailableError, match=r"raised KeyError at reload_policy\.py:\d+"):
+    with pytest.raises(PermitUnavailableError, match="raised KeyError"):
         permits.permit("reader", "read_file", {"path": "private-value"}, wait=False)
     report = doctor(cluster)
-    assert "most recently: raised KeyError" in report
+    assert re.search(r"most recently: the own check raised KeyError at reload_policy\.py:\d+", report)
     assert "private-value" not in report
 
     reload(cluster)
@@ -430,7 +410,9 @@ def test_reload_during_evaluation_lets_old_policy_answer(
         assert all(reloading.result() for reloading in reloads)
 
 
-def test_reload_under_load_with_change_of_kind_allows_every_call(cluster: Cluster, permits: PermitClient) -> None:
+def test_reload_under_load_with_change_to_and_from_a_custom_check_allows_every_call(
+    cluster: Cluster, permits: PermitClient
+) -> None:
     is_done = Event()
 
     def call_until_done(agent: str) -> int:

@@ -1,28 +1,36 @@
-"""Tests of evaluations that wait concurrently in one worker process."""
+"""Tests of async checks that wait concurrently in one worker process."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.support.policy.policy_servers import call
+from starlette.requests import Request
+from starlette.responses import Response
+from tests.support.policy.evaluations import encoded_call
+from tests.support.policy.function_policies import function_policy
+from tests.support.policy.policy_servers import scripted_server
+from tests.support.real_cluster import provisioned_cluster
 
+from replication.cli.common.main import ExitCode
+from replication.errors import PermitDeniedError, PermitPendingError, PermitUnavailableError
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy.evaluation import Evaluation
-from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 
 pytestmark = pytest.mark.slow
 
 CODE = """
 import asyncio, os, re, time
+from replication.policy import Finding
 
 barrier = asyncio.Barrier(16)
 
 async def nothing():
-    return "allow"
+    return None
 
 async def crash():
     os._exit(3)
@@ -50,9 +58,10 @@ async def wait(tool, arguments):
         started = time.process_time()
         while time.process_time() < started + 0.1:
             pass
-    return "allow", str(os.getpid())
+    if tool == "pid":
+        return Finding("own", str(os.getpid()))
 
-def decide(request):
+def check(request):
     tool = request.tool
     if tool == "crash_at_once":
         os._exit(3)
@@ -61,17 +70,26 @@ def decide(request):
     return wait(tool, request.arguments)
 """
 
+ASKING_CHECK = """
+import httpx2
+from replication.policy import Finding
+
+async def check(call):
+    async with httpx2.AsyncClient(trust_env=False) as client:
+        answer = (await client.post("http://127.0.0.1:%d", content=call.tool)).raise_for_status().text
+    return None if answer == "allow" else Finding("own", "by the service", deny=answer == "deny")
+"""
+
 Run = Callable[[Callable[[PolicyProcess], Awaitable[None]], float], None]
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+def run(tmp_path: Path) -> Run:
     """A function that runs a scenario with a worker process that has the given time limit."""
     (tmp_path / "waiting_policy.py").write_text(CODE)
-    monkeypatch.syspath_prepend(str(tmp_path))
 
     async def with_process(scenario: Callable[[PolicyProcess], Awaitable[None]], seconds: float) -> None:
-        settings = PolicySettings(PolicyKind.PYTHON, entry="waiting_policy:decide")
+        settings = function_policy(tmp_path, check="waiting_policy:check")
         process = PolicyProcess(settings, tmp_path, timeout_seconds=seconds)
         try:
             await scenario(process)
@@ -82,7 +100,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 async def evaluate(process: PolicyProcess, tool: str, **arguments: object) -> Evaluation:
-    return (await process.evaluate([call(tool, **arguments)]))[0]
+    return (await process.evaluate([encoded_call(tool, arguments)]))[0]
 
 
 def test_policy_queue_with_default_settings_has_16_calls_waiting_at_once(run: Run) -> None:
@@ -90,7 +108,7 @@ def test_policy_queue_with_default_settings_has_16_calls_waiting_at_once(run: Ru
         votes = asyncio.Queue[str]()
         queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: votes.put_nowait(result.answer))
         for key in range(16):
-            queue.ask(key, call("meet"), "agent-7")
+            queue.ask(key, encoded_call("meet", {}), "agent-7")
         assert [await votes.get() for _ in range(16)] == ["allow"] * 16
 
     run(scenario, 20)
@@ -99,14 +117,14 @@ def test_policy_queue_with_default_settings_has_16_calls_waiting_at_once(run: Ru
 @pytest.mark.parametrize("tool", ["hang", "ignore_cancellation"])
 def test_worker_with_answer_that_never_comes_loses_only_that_evaluation(run: Run, tool: str) -> None:
     async def scenario(process: PolicyProcess) -> None:
-        [slow] = await process.submit([call(tool)])
+        [slow] = await process.submit([encoded_call(tool, {})])
         assert isinstance(slow, asyncio.Future)
-        meanwhile = await evaluate(process, "quick")
+        meanwhile = await evaluate(process, "pid")
         assert not slow.done()
         lost = await slow
         assert (lost.answer, lost.is_lost, lost.cpu_seconds) == ("error", True, 0)
-        assert meanwhile.answer == "allow"
-        assert await evaluate(process, "quick") == meanwhile, "the reason is the process ID"
+        assert meanwhile.answer == "review"
+        assert await evaluate(process, "pid") == meanwhile, "the reason is the process ID"
 
     run(scenario, 2)
 
@@ -114,7 +132,7 @@ def test_worker_with_answer_that_never_comes_loses_only_that_evaluation(run: Run
 @pytest.mark.parametrize("tool", ["crash_at_once", "crash_in_subtask"])
 def test_worker_killed_by_one_input_blames_it_and_repeats_the_others(run: Run, tmp_path: Path, tool: str) -> None:
     async def scenario(process: PolicyProcess) -> None:
-        [bystander] = await process.submit([call("wait_for_file", path=str(tmp_path / "go"))])
+        [bystander] = await process.submit([encoded_call("wait_for_file", {"path": str(tmp_path / "go")})])
         assert isinstance(bystander, asyncio.Future)
         culprit = await evaluate(process, tool)
         (tmp_path / "go").touch()
@@ -137,21 +155,47 @@ def test_worker_computing_inside_coroutine_is_killed_without_blaming_next_input(
 
 def test_worker_meters_and_isolates_each_coroutine(run: Run) -> None:
     async def scenario(process: PolicyProcess) -> None:
-        worked, quick, raised = await asyncio.gather(*(evaluate(process, tool) for tool in ("work", "quick", "raise")))
+        worked, quick, raised = await asyncio.gather(*(evaluate(process, tool) for tool in ("work", "pid", "raise")))
         assert quick.cpu_seconds < 0.05 < worked.cpu_seconds
         assert (raised.answer, raised.is_lost) == ("error", False)
         assert (await evaluate(process, "own_loop")).answer == "allow"
-        assert await evaluate(process, "quick") == quick
+        assert await evaluate(process, "pid") == quick
 
     run(scenario, 20)
 
 
 def test_worker_ended_while_waiting_is_not_restarted(run: Run) -> None:
     async def scenario(process: PolicyProcess) -> None:
-        [waiting] = await process.submit([call("hang")])
+        [waiting] = await process.submit([encoded_call("hang", {})])
         assert isinstance(waiting, asyncio.Future)
         await process.end()
         assert (await waiting).is_lost
         assert process.cpu_seconds == 0
 
     run(scenario, 400)
+
+
+@pytest.mark.cluster
+def test_cluster_with_async_check_follows_its_service_and_fails_closed_in_an_outage(tmp_path: Path) -> None:
+    async def respond(request: Request) -> Response:
+        return Response(await request.body())
+
+    with ExitStack() as serving, ExitStack() as stack:
+        server = serving.enter_context(scripted_server(respond))
+        (tmp_path / "asking.py").write_text(ASKING_CHECK % server.port)
+        policy = function_policy(tmp_path, check="asking:check")
+        cluster = stack.enter_context(provisioned_cluster(tmp_path / "cluster", policy=policy))
+        cluster.start_gate()
+        permits = cluster.permits()
+        permits.permit("agent-7", "allow", {}, wait=False)
+        with pytest.raises(PermitDeniedError):
+            permits.permit("agent-7", "deny", {}, wait=False)
+        with pytest.raises(PermitPendingError):
+            permits.permit("agent-7", "review", {}, wait=False)
+        cluster.settle()
+        serving.close()
+        with pytest.raises(PermitUnavailableError):
+            permits.permit("agent-7", "allow", {}, wait=False)
+        with cluster.client() as client:
+            assert client.summary().total_proposals == 1, "approvers get only the call that went to review"
+        assert cluster.acp("doctor").code == ExitCode.CONFLICT

@@ -11,6 +11,7 @@ from tests.support.protocol.ledger_builder import grown_ledger
 from acp_harness.simulation.signatures import FastKey
 from replication.admin.doctor.checks import (
     STALLED_VOTE_MS,
+    Availability,
     CertificateState,
     Observations,
     diagnose,
@@ -22,8 +23,10 @@ from replication.api.messages import (
     ClusterStatus,
     Counters,
     ExecutorInfo,
+    FailedVote,
     LedgerRefusal,
     Membership,
+    PolicyInfo,
     Summary,
     VoterInfo,
     VoterState,
@@ -31,6 +34,7 @@ from replication.api.messages import (
 from replication.enforcer.gate.cache import ahead_error
 from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Replace
+from replication.ui.doctor import _check_policies
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
@@ -366,3 +370,32 @@ def test_doctor_promises_a_rejoin_only_if_a_quorum_can_commit_it(
     advice = " ".join(finding.advice for finding in diagnose(observations(statuses)))
     assert ("automatically" in advice, "cluster-down.md" in advice) == (rejoins, not rejoins)
     assert ("Waiting does not help" in advice) is is_lost
+
+
+DOWN = "raised ConnectionError at mine.py:4"
+SLOW = "did not answer within 60 s"
+
+
+@pytest.mark.parametrize(
+    ("errors", "last_error", "expected"),
+    [
+        ([], "", []),
+        ([DOWN], DOWN, [("prop-0001,", DOWN)]),
+        ([DOWN], "", [("prop-0001,", DOWN)]),
+        ([DOWN, SLOW, DOWN, DOWN], DOWN, [("prop-0001 and 2 more", DOWN), ("prop-0002,", SLOW)]),
+        ([DOWN], "the own check raised", [("prop-0001,", DOWN), ("five minutes", "the own check raised")]),
+        (list("vwxyz"), "", [("prop-0001,", "v"), ("prop-0002,", "w"), ("prop-0003,", "x")]),
+    ],
+)
+def test_doctor_with_failed_votes_names_the_voter_the_proposals_and_each_cause_once(
+    errors: list[str], last_error: str, expected: list[tuple[str, str]]
+) -> None:
+    failed = tuple(FailedVote(f"prop-{number:04d}", error) for number, error in enumerate(errors, 1))
+    policy = PolicyInfo(
+        "file", failed_votes=failed, recent_errors=len(errors) if last_error else 0, last_error=last_error
+    )
+    findings = _check_policies(statuses_with("node-3", policy=policy), lambda _: None)
+    for finding, (proposals, cause) in zip(findings, expected, strict=True):
+        assert (finding.subject, finding.impact) == ("node-3", Availability.DEGRADED)
+        assert proposals in finding.message
+        assert finding.message.endswith(cause)

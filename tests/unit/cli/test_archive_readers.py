@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 from tests.support.protocol.checkpoints import archive_all
+from tests.support.protocol.late_votes import late, late_ledger, settle
 from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.newer_protocol import activate_next_version, with_unknown_field
 
 from replication._util.codec import decode
 from replication._util.limits import DAY_MS, format_proposal_id
@@ -26,6 +28,8 @@ from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
 from replication.node.rpc import responses
 from replication.node.storage.archives import archive_name
+from replication.node.storage.proofs import epoch_proofs
+from replication.protocol.errors import UpgradeNeededError
 from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.schema.epochs import Add, Remove
 from replication.protocol.verify.export import Export
@@ -123,6 +127,42 @@ def test_archives_with_gaps_in_each_voter_serve_every_proposal_as_the_node_did(h
     assert verify_certificate(history.served["prop-0001"][1], history.builder.genesis).authorizes
     assert history.read("prop-0999") is None
     assert (history.verify().checkpoint, history.verify().height) == (0, history.builder.store.base.height)
+
+
+def test_archives_serve_a_late_vote_that_is_in_a_later_archive_than_its_tally(tmp_path: Path) -> None:
+    history = History(builder := late_ledger(), tmp_path)
+    proposal = settle(builder, reject="m1 m2 m3")
+    history.archive()
+    builder.block(late(builder, proposal))
+    history.archive()
+    info, certificate = history.read("prop-0001") or pytest.fail("the proposal is missing")
+    assert [(vote.voter_id, vote.late) for vote in info.late_votes] == [("m4", True)]
+    assert (info.votes, certificate) == (history.served["prop-0001"][0].votes, history.served["prop-0001"][1])
+
+
+def test_archive_readers_ask_for_an_upgrade_only_for_the_archives_of_a_newer_protocol(tmp_path: Path) -> None:
+    history = History(builder := late_ledger(), tmp_path)
+    builder.decide(reject=True)
+    history.archive()
+    activate_next_version(builder)
+    builder.decide(reject=True)
+    history.archive()
+    genesis = builder.genesis
+    for voter in "m1", "m2":
+        rewrite(history.files(voter)[1], lambda text: with_unknown_field(text, b"tally", last=True))
+    for read in (
+        history.verify,
+        lambda: history.read("prop-0004"),
+        lambda: load_from_exports(expand([tmp_path], genesis), genesis, 100),
+    ):
+        with pytest.raises(UpgradeNeededError):
+            read()
+
+    old, copy = history.files("m1")[0], history.files("m2")[0]
+    rewrite(old, lambda text: with_unknown_field(text, b"tally"))
+    known = EpochChain(genesis)
+    known.follow(epoch_proofs(builder.store, builder.epoch.number))
+    assert ArchivedProposal("prop-0001", known).search(expand([old, copy], genesis), with_receipts=False)
 
 
 def test_archive_with_the_tally_suffices_for_the_certificate_unless_it_is_forged(history: History) -> None:

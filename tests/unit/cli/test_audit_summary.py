@@ -12,7 +12,8 @@ from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages import EntryInfo, VoteValue
-from replication.cli.audit.audit_summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
+from replication.cli.audit.audit_summary import MAX_PARTICIPANTS, ReportData, build_report_data
+from replication.consensus.analysis import BLOC_PROPOSALS
 from replication.errors import ResponseError, VerificationError
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
 from replication.protocol.schema.records import AuditEventType, CountedVote, Entry, Revoke, Tally, TallyCause

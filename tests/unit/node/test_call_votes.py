@@ -161,7 +161,7 @@ def test_voter_without_a_verdict_lets_its_policy_object_before_it_follows_approv
 @pytest.mark.parametrize(("value", "vote"), [("approve", ""), ("reject", "reject")])
 def test_voter_whose_policy_failed_on_a_call_follows_only_a_rejection(node: Node, value: str, vote: str) -> None:
     call = node.commits_call(None)
-    node.voter.policy_deferred(call.digest, has_failed=True)
+    node.voter.policy_deferred(call.digest, "raised KeyError")
     node.approvers_vote(call, value)
     assert (node.vote(), node.voter.policy_requests) == (vote, [])
 
@@ -211,12 +211,12 @@ def test_verdict_flood_evicts_only_the_allow_verdicts_of_its_own_account(node: N
 
 
 def test_approvers_option_adds_a_group_to_a_policy() -> None:
-    expected = PolicySettings(PolicyKind.PYTHON, entry="a:b", group="oncall", min_approvals=2, min_rejections=1)
-    assert parse_policy("python:a:b", "oncall:2:1") == expected
+    expected = PolicySettings(PolicyKind.FILE, __file__, group="oncall", min_approvals=2, min_rejections=1)
+    assert parse_policy(__file__, "oncall:2:1") == expected
     assert parse_policy("manual", "oncall:2:1") == PolicySettings(group="oncall", min_approvals=2, min_rejections=1)
 
 
-@pytest.mark.parametrize("options", [("python:a:b", "oncall"), ("manual", "other:2")])
+@pytest.mark.parametrize("options", [(__file__, "oncall"), ("manual", "other:2")], ids=["file", "manual"])
 def test_approvers_option_that_is_malformed_is_rejected(options: tuple[str, str]) -> None:
     with pytest.raises(ClusterPlanError):
         parse_policy(*options)
@@ -225,7 +225,7 @@ def test_approvers_option_that_is_malformed_is_rejected(options: tuple[str, str]
 @pytest.mark.parametrize("keys", [{"group": "oncall"}, {"min_approvals": 2}])
 def test_policy_settings_with_incomplete_approver_keys_are_rejected(keys: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"group|min_approvals"):
-        PolicySettings(PolicyKind.PYTHON, entry="a:b", **keys)
+        PolicySettings(PolicyKind.FILE, file="a.toml", **keys)
 
 
 def test_vote_on_governance_for_manual_voter_is_rejected() -> None:
@@ -234,10 +234,10 @@ def test_vote_on_governance_for_manual_voter_is_rejected() -> None:
 
 
 def test_vote_on_governance_with_group_does_not_extend_to_the_program() -> None:
-    program = PolicySettings(PolicyKind.PYTHON, entry="a:b", vote_on_governance=True)
+    program = PolicySettings(PolicyKind.FILE, file="a.toml", vote_on_governance=True)
     assert program.evaluates_governance
     group: dict[str, Any] = {"group": "oncall", "min_approvals": 2, "min_rejections": 2}
-    assert not PolicySettings(PolicyKind.PYTHON, entry="a:b", vote_on_governance=True, **group).evaluates_governance
+    assert not PolicySettings(PolicyKind.FILE, file="a.toml", vote_on_governance=True, **group).evaluates_governance
 
 
 def test_change_policy_reevaluates_only_proposals_without_a_vote(node: Node) -> None:

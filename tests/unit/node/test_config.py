@@ -102,21 +102,21 @@ def test_node_config_is_immutable() -> None:
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
         (
             HEAD + "[policy]\nkin = 'file'\n",
-            "unknown key `policy.kin`; valid keys are entry, file, group, http, kind",
+            "unknown key `policy.kin`; valid keys are file, group, kind",
         ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
-            "'cell' - at `policy.kind`; it must be one of manual, file, python",
+            "'cell' - at `policy.kind`; it must be one of manual, file",
         ),
         (HEAD + "[policy]\nkind = ['file']\n", "at `policy.kind`"),
         (HEAD + "[policy]\nkind = 'file'\n", 'file = None is invalid: a policy of kind "file" needs it'),
         (HEAD + "[policy]\nkind = 'file'\nfile = ''\n", "file = '' is invalid"),
         (HEAD + '[policy]\nkind = "file"\nfile = "a\\u0000b"\n', "file = 'a\\x00b' is invalid"),
-        (HEAD + "[policy]\nkind = 'file'\nfile = 'x'\nentry = 'm:f'\n", 'policy of kind "file" does not use it'),
+        (HEAD + "[policy]\nkind = 'file'\nfile = 'x'\nentry = 'm:f'\n", "[voter]"),
+        (HEAD + "[policy]\nkind = 'python'\n", "[voter]"),
+        (HEAD + "[policy]\nkind = 'http'\n", "[[check]]"),
+        (HEAD + "[policy.http]\nprotocol = 'opa'\n", "[[check]]"),
         (HEAD + "[policy]\nfile = 'x'\n", "file = 'x' is invalid: a policy of kind \"manual\" does not"),
-        (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is invalid: a policy of kind "python" needs it'),
-        (HEAD + "[policy]\nkind = 'python'\nentry = 'module'\n", 'it must be "package.module:callable"'),
-        (HEAD + "[policy]\nkind = 'python'\nentry = 'a..b:c'\n", 'it must be "package.module:callable"'),
         (HEAD + "[timing]\nrepeat = 200\n", "unknown key `timing.repeat`; valid keys are idle_timeout_ms"),
         (HEAD + "[log]\nlevel = 'verbose'\n", "level = 'verbose' is invalid: it must be one of debug, info"),
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
@@ -256,7 +256,6 @@ timings = st.builds(TimingSettings, **{name: st.integers(*limits) for name, limi
 settings = st.one_of(
     st.just(PolicySettings()),
     st.builds(PolicySettings, st.just("file"), file=texts),
-    st.builds(PolicySettings, st.just("python"), entry=st.just("package.module:thing.method")),
 )
 
 

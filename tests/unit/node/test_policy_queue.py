@@ -19,7 +19,6 @@ from replication.policy.worker_pipe import Outcome
 class FakePolicy:
     """A policy that approves everything. An input with the target "slow" waits for the `go` event."""
 
-    kind = "file"
     name = "test"
 
     def __init__(self) -> None:
@@ -76,7 +75,6 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
 class TimedPolicy:
     """A Python policy whose evaluations each take one second of a fake clock."""
 
-    kind = "python"
     name = "test"
     now = 0.0
 
@@ -124,7 +122,6 @@ def test_policy_queue_with_endless_fresh_accounts_still_serves_established_accou
 class WaitingPolicy:
     """A policy whose evaluations wait until the test resolves their futures."""
 
-    kind = "http"
     name = "test"
 
     def __init__(self) -> None:
@@ -195,3 +192,23 @@ def test_policy_queue_serves_a_proposer_in_debt_only_when_it_must_drain() -> Non
         assert (draining.done(), answered.qsize()) == (True, 1)
 
     asyncio.run(scenario())
+
+
+def test_policy_queue_evaluates_inputs_that_can_wait_last_and_newest_first() -> None:
+    """A voter's backlog of late votes must not delay the proposal that needs its vote."""
+    order: list[str] = []
+
+    async def scenario() -> None:
+        def on_evaluation(key: str, _evaluation: Evaluation) -> None:
+            order.append(key)
+            if key == "late-3":
+                queue.ask("open-2", incident("agent"), "m1")
+
+        policy: Any = TimedPolicy()
+        queue = PolicyQueue[str]([policy], lambda _: True, on_evaluation, can_wait=lambda key: "late" in key)
+        for key in "late-1", "late-2", "late-3", "open-1":
+            queue.ask(key, incident("agent"), "m1")
+        await queue.drain()
+
+    asyncio.run(scenario())
+    assert order == ["open-1", "late-3", "open-2", "late-2", "late-1"]

@@ -15,15 +15,16 @@ from tests.support.protocol.approvers import Phone
 from tests.support.protocol.recorder import make_genesis
 
 from replication._util.codec import encode
-from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo
+from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo, VoteInfo, VoteValue
 from replication.protocol.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.ballots import are_identical
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser
 from replication.ui.console.middleware import MAX_BODY_BYTES
+from replication.ui.console.pages.inbox import _find_calls, _following
 from replication.ui.console.queue import QueueFilter, QueuePage, read_page
-from replication.ui.console.voting import vote_on_calls
+from replication.ui.console.voting import _is_counted, vote_on_calls
 
 EVIDENCE = {"tool": "pay", "arguments": {"amount": 1, "to": "é"}, "context": {}, "enforcer": "host", "call_id": "1"}
 OPERATOR = ConsoleUser("olga", "", ("node-1",))
@@ -126,3 +127,23 @@ def test_device_form_for_a_whole_page_with_the_longest_reason_fits_in_a_request(
     calls = [call(10**9 + number) for number in range(INBOX_PAGE_SIZE)]
     form = device_form(calls, "reject", "語" * MAX_QUOTED_REASON) | {"calls": " ".join(item.id for item in calls)}
     assert len(urlencode(form | {"key": "0" * 64, "following": calls[0].id})) < MAX_BODY_BYTES
+
+
+@pytest.mark.parametrize(("calls", "shown", "following"), [(2, 2, 1), (1, 1, 8), (1, 8, 1), (0, 8, 9), (0, 9, 8)])
+def test_following_row_is_a_proposal_only_if_no_other_call_waits(calls: int, shown: int, following: int) -> None:
+    waiting = [*map(call, range(1, calls + 1)), call(8, action="quarantine"), call(9, action="release")]
+    assert _following(waiting, [call(shown)]) == call(following).id
+
+
+def test_is_counted_with_only_a_late_vote_is_false() -> None:
+    user = ConsoleUser("ops", "", ("node-1",))
+    votes = (VoteInfo("node-1", VoteValue.REJECT, "", 0, 5, 17),)
+    assert _is_counted(call(1, votes=votes), user, VoteValue.REJECT)
+    assert not _is_counted(call(1, late_votes=votes), user, VoteValue.REJECT)
+
+
+def test_find_calls_with_a_proposal_among_several_refuses_them() -> None:
+    console: Any = SimpleNamespace(cache=SimpleNamespace(open=(call(1), call(2, action="quarantine"))))
+    with pytest.raises(HTTPException) as raised:
+        asyncio.run(_find_calls(console, [call(1).id, call(2).id]))
+    assert raised.value.status_code == 400

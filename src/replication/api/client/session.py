@@ -15,7 +15,8 @@ import msgspec
 from msgspec import Struct
 
 from replication import errors
-from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.limits import LATE_VOTE_MS, MAX_PAGE_SIZE
+from replication._util.times import host_time_ms
 from replication.api import convert, messages
 from replication.api.client.async_client import content
 from replication.api.client.config import ClientConfig
@@ -434,7 +435,7 @@ class ClusterSession(VotingSession):
             cached.status = item.status
             return cached
         proposal = _proposal(self._require_proposal(item.id))
-        if proposal.result is not None:
+        if proposal.result is not None and host_time_ms() > item.decided_ms + LATE_VOTE_MS:  # The votes are final.
             self._decided[item.id] = proposal
         return proposal
 

@@ -310,7 +310,7 @@ class PolicyQueue(Generic[Key]):
     def _next(self, size: int) -> list[tuple[_Owner, Key, WorkerInput]]:
         batch: list[tuple[_Owner, Key, WorkerInput]] = []
         while len(batch) < size:
-            if self._postponed and not self._inputs:
+            if self._postponed and not self._inputs and not batch:
                 # The newest goes first. Otherwise a slow policy would answer each input just after it has expired.
                 self._add(*self._postponed.pop())
             if not self._inputs or (owner := self._next_owner()) is None:

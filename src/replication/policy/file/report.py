@@ -14,6 +14,7 @@ from replication.policy.checks.budget import InlineBudget, NeedsWorkerError, Too
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.origin.passages import Search, Source, quote_sources
+from replication.policy.engine import own_location
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
@@ -79,7 +80,9 @@ class Report:
             return
         failure = f"the {name} check raised {type(error).__name__}"
         self.failures.append(failure)
-        summary = f"the {name} check raised {describe(error)}"
+        summary = (
+            failure + location if (location := own_location(error)) else f"the {name} check raised {describe(error)}"
+        )
         self.diagnostics.append(Diagnostic(None, f"{failure}: {short_text(error)}", summary=summary))
 
     @property

@@ -22,8 +22,6 @@ from replication.ui.evaluation.voters import policy_voters
 
 pytestmark = pytest.mark.slow
 
-PYTHON_POLICY = Path(__file__).parents[4] / "deploy" / "examples" / "policies"
-
 RULES = """
 [[proposal]]
 when = 'evidence.size > 10'
@@ -174,15 +172,22 @@ def test_policy_test_warns_about_arithmetic_on_unconverted_evidence(
     assert result["unconverted_arithmetic"] == ([{"rule": "rules.toml:2", "when": when}] if is_raw else [])
 
 
-def test_example_python_policy_passes_its_tests(run_policy: RunPolicy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(PYTHON_POLICY))
-    code, result = run_policy(PYTHON_POLICY / "python_policy_tests.toml", "--policy", "python:python_policy:decide")
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_policy_test_with_voter_file_runs_its_function_and_reviews_tool_calls(
+    run_policy: RunPolicy, tmp_path: Path, keyword: str
+) -> None:
+    voter = tmp_path / "my_voter.py"
+    voter.write_text(f'{keyword} vote(proposal): return proposal.evidence.get("vote")', encoding="utf-8")
+    votes = (f'action = "a", evidence.vote = "{vote}", expect = "{vote}"' for vote in ("approve", "reject"))
+    file = write(tmp_path / "tests.toml", "", *votes, 'action = "a", expect = "none"', 'tool = "a", expect = "review"')
+    code, result = run_policy(file, "--policy", voter)
     assert (code, {item["answer"] for item in result["tests"]}) == (0, {"approve", "reject", "none", "review"})
 
 
 def test_policy_test_with_crashing_policy_fails_every_test(run_policy: RunPolicy, tmp_path: Path) -> None:
-    file = write(tmp_path / "tests.toml", "", 'action = "a", expect = "none"', 'tool = "a", expect = "review"')
-    code, result = run_policy(file, "--policy", "python:builtins:len")
+    crashing = '[voter]\nentry = "builtins:len"\n[[check]]\nname = "own"\nentry = "builtins:len"'
+    file = write(tmp_path / "policy.toml", crashing, 'action = "a", expect = "none"', 'tool = "a", expect = "review"')
+    code, result = run_policy(file)
     assert (code, result["failed"]) == (ExitCode.VERIFICATION, 2)
     assert "TypeError" in result["tests"][0]["problems"][0]["message"]
 

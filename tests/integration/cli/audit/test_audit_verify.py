@@ -13,6 +13,7 @@ import grpc
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.protocol.checkpoints import prepare
+from tests.support.protocol.newer_protocol import activate_next_version, with_unknown_field
 from tests.support.protocol.recorder import Recorder
 
 from agent_consensus.formats.escape import RESULT_MARKER
@@ -123,6 +124,29 @@ def test_audit_verify_rejects_blocks_after_the_end_of_their_epoch(fake: FakeClus
     fake.state.epochs = recorder.epochs()
     code, results = verify("--node", "node-2")
     assert (code, results) == (ExitCode.VERIFICATION, {"node-2": ("invalid", 7)})
+
+
+def test_audit_commands_with_a_newer_protocol_ask_for_an_upgrade_but_still_expose_a_forged_copy(
+    fake: FakeCluster, verify: Verify, capsys: pytest.CaptureFixture[str]
+) -> None:
+    recorder = history(fake, "agent-1")
+    activate_next_version(recorder.builder)
+    recorder.change(UpdateRules(replace(recorder.builder.epoch.rules, allow_vote_change=True)))
+    *earlier, last = recorder.builder.export()
+    fake.state.exports = {voter: [*earlier, with_unknown_field(last)] for voter in recorder.ids}
+    activation, later = recorder.epochs()
+    fake.state.epochs = (activation, with_unknown_field(later))
+    for command in "verify", "report":
+        assert main(["audit", command, "--dir", str(fake.directory)]) == ExitCode.OPERATOR
+        output = capsys.readouterr()
+        assert (output.out, "UPGRADE_NEEDED" in output.err) == ("", True)
+
+    edit_block(fake.state.exports["node-2"], 1, lambda block: block["entries"][0].update(actor_id="node-4"))
+    newer = ("newer", None)
+    assert verify() == (
+        ExitCode.VERIFICATION,
+        except_for(node_1=newer, node_2=("invalid", 1), node_3=newer, node_4=newer),
+    )
 
 
 def test_audit_verify_shows_each_nodes_progress_on_a_terminal(

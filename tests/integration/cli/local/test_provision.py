@@ -109,18 +109,24 @@ def test_failed_provision_removes_the_cluster_directory(tmp_path: Path) -> None:
 def test_provision_installs_default_and_per_node_policies(tmp_path: Path) -> None:
     policy = tmp_path / "approve.toml"
     policy.write_text(APPROVE, encoding="utf-8")
+    voter = tmp_path / "mine.py"
+    voter.write_text("def vote(proposal): pass", encoding="utf-8")
     provision_cluster(
         tmp_path / "cluster",
         nodes=3,
         policy=PolicySettings(PolicyKind.FILE, str(policy)),
-        policies={"node-2": PolicySettings(PolicyKind.PYTHON, entry="mine:decide"), "node-3": PolicySettings()},
+        policies={"node-2": PolicySettings(PolicyKind.FILE, str(voter)), "node-3": PolicySettings()},
     )
     first, second, third = (
         read_config(node_dir / "config.toml").policy for node_dir in list_node_dirs(tmp_path / "cluster")
     )
     assert (first.kind, first.file) == ("file", "policy")
     assert (tmp_path / "cluster" / "node-1" / "policy" / policy.name).read_text(encoding="utf-8") == APPROVE
-    assert (second.kind, second.entry) == ("python", "mine:decide")
+    assert (second.kind, second.file) == ("file", "policy")
+    assert {file.name for file in (tmp_path / "cluster" / "node-2" / "policy").glob("[!.]*")} == {
+        "policy.toml",
+        "mine.py",
+    }
     assert third.kind == "manual"
 
 

@@ -12,6 +12,7 @@ from replication.cli.local import up
 from replication.errors import UnavailableError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import check_node_dir
+from replication.protocol.verify.genesis_file import load_genesis
 
 OLD = '[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "old"\n'
 NEW = '[[proposal]]\nwhen = "true"\nvote = "reject"\nreason = "new"\n'
@@ -52,7 +53,8 @@ def test_up_with_edited_policy_on_stopped_cluster_installs_it() -> None:
 def test_up_with_invalid_policy_keeps_the_old_policy() -> None:
     Path("policy.toml").write_text("[[proposal]]")
     assert run_up("--policy", "policy.toml") == ExitCode.OPERATOR
-    assert run_up("--policy", "python:no_such_module:decide") == ExitCode.OPERATOR
+    Path("my_voter.py").write_text("import no_such_module")
+    assert run_up("--policy", "my_voter.py") == ExitCode.OPERATOR
     assert installed() == {OLD}
 
 
@@ -70,3 +72,20 @@ def test_up_with_policy_that_would_drop_approvers_is_refused() -> None:
     Path("policy.toml").write_text(NEW)
     assert run_up("--policy", "policy.toml") == ExitCode.USAGE
     assert installed() == {OLD}
+
+
+@pytest.mark.parametrize(("rules", "version"), [(None, 3), ("", 3), ("protocol_version = 2", 2)])
+@pytest.mark.parametrize("command", ["init new", "up --dir new"])
+def test_new_cluster_has_protocol_3_unless_its_rules_state_another(
+    command: str, rules: str | None, version: int
+) -> None:
+    Path("new.toml").write_text(rules or "")
+    main([*command.split(), "--nodes", "1", *([] if rules is None else ["--rules", "new.toml"])])
+    assert load_genesis(Path("new/genesis.json")).epoch.rules.protocol_version == version
+
+
+def test_up_on_cluster_of_protocol_2_accepts_its_rules_without_a_version() -> None:
+    Path("old.toml").write_text("protocol_version = 2")
+    assert main(["up", "--dir", "old", "--nodes", "1", "--rules", "old.toml"]) == STARTED
+    Path("old.toml").write_text("")
+    assert main(["up", "--dir", "old", "--rules", "old.toml"]) == STARTED

@@ -19,8 +19,10 @@ from tests.support.environment import program
 from tests.support.policy.findings import explanation
 from tests.support.protocol.approvers import Phone, sample_approver_ledger
 from tests.support.protocol.bad_names import BAD_FAMILIES
+from tests.support.protocol.late_votes import LATE_CERTIFICATES
 from tests.support.protocol.ledger_builder import REVIEW_KEY, LedgerBuilder, real_key, sample_ledger
 from tests.support.protocol.limits import agreed, charge
+from tests.support.protocol.newer_protocol import NEXT_VERSION, activate_next_version, with_unknown_field
 from tests.support.protocol.status_lists import (
     attest_head,
     build_status_list_files,
@@ -70,7 +72,7 @@ const fs = require("fs"), vm = require("vm");
   let why = "";
   for (const certificate of certificates) {
     try { said.push(certificate.files ? await gate(certificate) : (await verify(certificate, genesis)).decision); }
-    catch (error) { said.push(""); why = error.message; }
+    catch (error) { said.push(""); why = `${error.constructor.name}: ${error.message}`; }
   }
   console.log(JSON.stringify([said, why]));
 })();
@@ -142,6 +144,32 @@ def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> No
         builder = CommandStream(seed, real_key).run(14)
         texts = certificates(builder)
         assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts], seed
+
+
+@pytest.mark.parametrize("case", LATE_CERTIFICATES)
+def test_verify_page_judges_certificates_with_late_votes_like_the_python_verifier(page: Page, case: str) -> None:
+    build, is_valid = LATE_CERTIFICATES[case]
+    builder, text = build(real_key)
+    assert page(builder, [text.decode()])[0] == ["approved" if is_valid else ""]
+
+
+def test_verify_page_asks_for_an_upgrade_only_if_a_newer_protocol_is_proven(page: Page) -> None:
+    builder = LedgerBuilder(key=real_key, rules=ClusterRules(protocol_version=NEXT_VERSION - 1))
+    builder.decide()
+    activate_next_version(builder)
+    builder.decide()
+    old, new = builder.certificate(1), builder.certificate(3)
+    assert page(builder, [old.decode(), new.decode()])[0] == ["approved", "approved"]
+    forged = new.replace(b'"max_active_proposals":', b'"max_active_proposals":1', 1)
+    born_newer = LedgerBuilder(key=real_key, rules=ClusterRules(protocol_version=NEXT_VERSION))
+    for cluster, text, error in (
+        (builder, with_unknown_field(new, b"vote"), "UpgradeNeededError"),
+        (builder, with_unknown_field(old, b"vote"), "VerificationError"),
+        (builder, forged, "VerificationError"),
+        (born_newer, b'{"type":"certificate-2"}', "UpgradeNeededError"),
+    ):
+        results, why = page(cluster, [text.decode()])
+        assert (results, why.partition(":")[0]) == ([""], error)
 
 
 def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> None:

@@ -18,8 +18,7 @@ from tests.support.enforcer.tool_arguments import (
 from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.values import encode_arguments
-from replication.policy.engine import EncodedCall, PolicyResult, ProposalInput, PythonPolicy, ToolCallInput
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.engine import EncodedCall
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.protocol.schema.permits import read_object
@@ -90,22 +89,7 @@ def test_deny_rule_that_does_not_depend_on_opaque_value_allows_the_call(conditio
     assert answer_after(condition, file={"path": "/srv", "text": "x" * 70_000}) == "allow"
 
 
-@pytest.mark.parametrize("value", ["allow", "review", "deny"])
-@pytest.mark.parametrize("allow_opaque", [True, False])
-def test_python_policy_with_opaque_argument_is_invalid_unless_it_accepts_or_denies(
-    value: str, allow_opaque: bool
-) -> None:
-    policy = PythonPolicy(lambda _: PolicyResult(value, allow_opaque=allow_opaque))
-    expected = value if allow_opaque or value == "deny" else "invalid"
-    assert evaluate_now(policy, call(token=SecretStr("a"))).answer == expected
-
-
-def test_python_policy_sees_plain_arguments_and_sets_the_cache_time() -> None:
-    def decide(item: ToolCallInput | ProposalInput) -> PolicyResult:
-        assert isinstance(item, ToolCallInput)
-        assert item.encoded_arguments["mode"] != "delete"
-        return PolicyResult("deny", item.arguments["mode"], 100)
-
-    assert evaluate_now(PythonPolicy(decide), call(mode=Mode.DELETE)) == Evaluation(
-        Answer.DENY, "delete", deny_cache_seconds=100
-    )
+def test_input_of_custom_check_has_plain_and_encoded_arguments() -> None:
+    seen = call(mode=Mode.DELETE).decode()
+    assert seen.arguments["mode"] == "delete"
+    assert seen.encoded_arguments["mode"] != "delete"

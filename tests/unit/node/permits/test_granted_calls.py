@@ -15,9 +15,6 @@ from agent_consensus.formats.canonical import canonical_json
 from replication.node.core.grants import GrantIndex
 from replication.node.rpc import responses
 from replication.policy.checks.explanations import explain
-from replication.policy.checks.judge import Judge
-from replication.policy.checks.judge_settings import JudgeSettings
-from replication.policy.checks.labels import Labels
 from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
@@ -135,14 +132,6 @@ def test_verdict_names_a_bounded_number_of_grants(builder: LedgerBuilder) -> Non
 )
 def test_finding_that_no_grant_can_name_is_not_grantable(tool: str, arguments: dict[str, Any]) -> None:
     assert {finding.grantable for finding in evaluate(arguments, tool).findings} == {""}
-
-
-def test_judge_reads_a_call_that_grants_could_allow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.policy.checks.judge._create_agent", lambda _: None)
-    can_change = Judge(JudgeSettings(model="openai:unused")).can_change
-    assert can_change(Labels(), evaluate({"to": ADDRESS}).findings)
-    assert not can_change(Labels(), evaluate({"to": ADDRESS, "amount": 500}).findings)
-    assert not can_change(Labels(reads=True), evaluate({"to": ADDRESS}).findings)
 
 
 _LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.text('x"\n\xe9', min_size=140)

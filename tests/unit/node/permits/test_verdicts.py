@@ -155,10 +155,9 @@ def test_cached_denial_applies_only_to_its_conversation_context_and_request(
 
 def test_pending_call_is_repeatable_only_with_all_that_the_policy_saw() -> None:
     with_transcript = call(transcript=conversation("hello").head)
-    assert is_repeatable(call(), reads_transcripts=True)
-    assert is_repeatable(with_transcript, reads_transcripts=False)
-    assert not is_repeatable(with_transcript, reads_transcripts=True)
-    assert not is_repeatable(call(tool="acp.connect"), reads_transcripts=False), "no policy saw a connection"
+    assert is_repeatable(call())
+    assert not is_repeatable(with_transcript)
+    assert not is_repeatable(call(tool="acp.connect")), "no policy saw a connection"
 
 
 @pytest.mark.parametrize(

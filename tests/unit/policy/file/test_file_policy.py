@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -175,6 +176,92 @@ def object_to_notes(call: ToolCallInput) -> Finding | None:
 def test_custom_check_that_changes_an_argument_hides_it_from_no_other_check() -> None:
     checks = (f'[[check]]\nname = "{name}"\nentry = "{__name__}:{name}"\n' for name in ("erase", "object_to_notes"))
     assert evaluate("".join(checks) + PAY, call(note=["a"])).answer is Answer.REVIEW
+
+
+async def passing(_: ToolCallInput) -> None:
+    await asyncio.sleep(0)
+
+
+async def doubting(call: ToolCallInput) -> list[Finding]:
+    await passing(call)
+    return [Finding("origin", "one doubt"), Finding("origin", "another")]
+
+
+async def denying(call: ToolCallInput) -> Finding:
+    await passing(call)
+    return Finding("origin", "no", deny=True)
+
+
+async def failing(call: ToolCallInput) -> None:
+    await passing(call)
+    raise ConnectionError(call.arguments["note"])
+
+
+async def exiting(_: ToolCallInput) -> None:
+    raise SystemExit
+
+
+async def allowing(_: ToolCallInput) -> str:
+    return "allow"
+
+
+async def erasing(call: ToolCallInput) -> None:
+    erase(call)
+
+
+def wrapping(call: ToolCallInput) -> object:
+    return doubting(call)
+
+
+def blocking(call: ToolCallInput) -> Finding:
+    """Start an event loop, as the synchronous clients of some libraries do. That fails inside another loop."""
+    return asyncio.run(doubting(call))[0]
+
+
+def policy_with(names: str, more: str = "") -> FilePolicy:
+    checks = "".join(f'[[check]]\nname = "{name}"\nentry = "{__name__}:{name}"\n' for name in names.split())
+    return FilePolicy(parse_policy({"p.toml": TRUSTING + checks + PAY + more}))
+
+
+@pytest.mark.parametrize(
+    ("names", "more", "expected", "objecting", "failures"),
+    [
+        ("passing", "", "allow", "", 0),
+        ("passing", "review = true", "review", "rule", 0),
+        ("doubting", "", "review", "doubting doubting", 0),
+        ("denying", "", "deny", "denying", 0),
+        ("failing", "", "error", "", 1),
+        ("exiting", "", "error", "", 1),
+        ("allowing", "", "error", "", 1),
+        ("doubting failing passing", "", "error", "doubting doubting", 1),
+        ("failing denying", "", "deny", "denying", 1),
+        ("denying failing doubting", "", "deny", "denying", 0),
+        ("failing", "deny = true", "deny", "rule", 0),
+        ("denying doubting", 'skip = ["denying"]', "review", "doubting doubting", 0),
+        ("doubting blocking", "", "review", "blocking doubting doubting", 0),
+        ("wrapping object_to_notes", "", "review", "wrapping wrapping object_to_notes", 0),
+        ("erasing failing", "", "error", "", 1),
+    ],
+)
+def test_async_checks_combine_with_other_checks_and_stop_at_a_denial(
+    names: str, more: str, expected: str, objecting: str, failures: int
+) -> None:
+    pending = policy_with(names, more).evaluate(call(note=["PRIVATE"]).decode())
+    evaluation = asyncio.run(pending) if asyncio.iscoroutine(pending) else pending
+    assert isinstance(evaluation, Evaluation)
+    assert (evaluation.answer, [finding.check for finding in evaluation.findings]) == (expected, objecting.split())
+    assert len(evaluation.diagnostics) == failures
+    assert "PRIVATE" not in evaluation.reason + "".join(item.summary for item in evaluation.diagnostics)
+    if "failing" in names and failures:
+        assert "PRIVATE" in evaluation.diagnostics[0].message, "the check saw the original arguments"
+
+
+def test_async_check_that_is_cancelled_runs_no_later_check() -> None:
+    pending = policy_with("passing denying").evaluate(call().decode())
+    assert asyncio.iscoroutine(pending)
+    pending.send(None)
+    with pytest.raises(asyncio.CancelledError):
+        pending.throw(asyncio.CancelledError())
 
 
 def test_cluster_paths_cover_the_cluster_directory_only_if_there_is_one(tmp_path: Path) -> None:

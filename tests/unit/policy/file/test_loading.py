@@ -11,12 +11,14 @@ import pytest
 
 from replication.policy.checks.labels import Labels, matches_name
 from replication.policy.errors import PolicyError
+from replication.policy.file.format import VoterTable
 from replication.policy.file.loading import MAX_POLICY_BYTES, LoadedFile, parse_policy, read_policy
 from replication.policy.file.policy import validate_policy
 
 ROOT = Path(__file__).parents[4]
 PROPOSAL = '[[proposal]]\nwhen = "true"\nvote = "none"\n'
 CHECK = '[[check]]\nname = "own"\nentry = "a:b"\n'
+VOTER = '[voter]\nentry = "a:b"\n'
 
 WRONG_SHAPES = [
     ('agent = ["a"]', 1, '"agents"'),
@@ -37,6 +39,9 @@ WRONG_SHAPES = [
     ('[proposal]\nwhen = "true"', 1, "[[proposal]]"),
     (PROPOSAL + PROPOSAL.replace("none", "deny"), 6, '"reject"'),
     (PROPOSAL + '[[proposal]]\nvote = "none"', 4, "when"),
+    ("\n[voter]\ntimeout_seconds = 5", 2, "entry"),
+    (VOTER + "timeout = 5", 3, '"timeout_seconds"'),
+    ('\n[judge]\nmodel = "openai:a"', 2, "[[check]]"),
 ]
 """Files that the JSON Schema rejects too, each with the line of the error and a part of the fix."""
 
@@ -70,6 +75,11 @@ WRONG_VALUES = [
     (f'[tools.a]\ndeny = "{"(" * 1000}true{")" * 1000}"', 2, "condition"),
     ("[quarantine]\nwindow_seconds = 60", 1, "threshold"),
     ("[quarantine]\nthreshold = 101", 2, "100"),
+    ('[tools.a]\nskip = ["judge"]', 2, "[[check]]"),
+    *((VOTER + f"timeout_seconds = {seconds}", 3, "1 to 600") for seconds in (0, 601)),
+    *((VOTER.replace("a:b", entry), 2, "module:function") for entry in ("a", "a..b:c", "a/b.py:c", "a:b-c")),
+    (PROPOSAL + VOTER, 4, "[[proposal]]"),
+    (CHECK.replace("a:b", "a"), 3, "module:function"),
     (CHECK + CHECK, 5, "rename"),
     (CHECK.replace("own", "origin"), 2, "built-in"),
     (PROPOSAL.replace("none", "approve"), 1, "reason"),
@@ -99,11 +109,34 @@ def test_json_schema_accepts_the_shipped_files_and_rejects_wrong_shapes() -> Non
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [("", ""), ('agents = ["a"]', 'agents = ["b", "a"]'), (PROPOSAL, f"agents = []\n{PROPOSAL}")]
+    ("first", "second"),
+    [
+        ("", ""),
+        ('agents = ["a"]', 'agents = ["b", "a"]'),
+        *((first, f"agents = []\n{second}") for first in (PROPOSAL, VOTER) for second in (PROPOSAL, VOTER)),
+    ],
 )
 def test_policy_set_with_conflicting_files_names_both(first: str, second: str) -> None:
     with pytest.raises(PolicyError, match=r"two\.toml:\d: one\.toml"):
         parse_policy({"one.toml": first, "two.toml": second})
+
+
+@pytest.mark.parametrize(("more", "seconds"), [("", 60), ("timeout_seconds = 1", 1), ("timeout_seconds = 600", 600)])
+def test_policy_set_with_voter_in_a_file_for_no_agent_has_its_function_and_timeout(more: str, seconds: int) -> None:
+    policies = validate_policy({"tools.toml": "", "voter.toml": f"agents = []\n{VOTER}{more}"})
+    assert policies.voter == VoterTable("a:b", seconds)
+
+
+@pytest.mark.parametrize("stem", ["my_voter", "my-voter", "2nd"])
+def test_read_policy_with_python_file_names_its_function_and_covers_no_agent(stem: str) -> None:
+    policies = parse_policy(read_policy(Path(f"voters/{stem}.py")))
+    assert (policies.voter, policies.select("agent-7")) == (VoterTable(f"{stem}:vote"), None)
+
+
+@pytest.mark.parametrize("stem", ["my.voter", "my voter", "a:b", 'a:b"\n#'])
+def test_read_policy_with_python_file_that_has_no_module_name_fails(stem: str) -> None:
+    with pytest.raises(PolicyError):
+        read_policy(Path(f"{stem}.py"))
 
 
 def test_policy_set_selects_the_nearest_ancestor_or_the_default() -> None:

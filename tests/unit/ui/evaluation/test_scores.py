@@ -35,7 +35,7 @@ def result(kind: RunKind, *calls: str) -> RunResult:
 
 def scores_of(*results: RunResult) -> Scores:
     voters = [EvaluatedVoter(f"node-{number}", "manual", PolicySettings(), Path()) for number in range(1, 5)]
-    return score(Replay(voters, [("rule",), (), (), ()], results))
+    return score(Replay(voters, [("rule", "doubt")] * 4, results))
 
 
 def counts(figures: Figures) -> list[tuple[int, int] | None]:
