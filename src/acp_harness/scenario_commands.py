@@ -104,7 +104,8 @@ def run(
     seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
     policy: Annotated[
         str | None,
-        "Policy of every voter, as for `acp up --policy`. Default: a policy for the built-in calls.",
+        "Policy of every voter, as for `acp up --policy`. A voter function votes on extra proposals, whose decisions "
+        "the run does not need. Default: a policy for the built-in calls.",
         "POLICY",
     ] = None,
     calls: Annotated[
@@ -137,6 +138,7 @@ def run(
         acp-harness run coordinator-killed
         acp-harness run my-scenario.toml --nodes 7 --output-dir runs/first
         acp-harness run process-kills --policy policy.toml --calls traces.jsonl
+        acp-harness run process-kills --policy my_voter.py
         acp-harness run --all --report report.html
     """
     if bugs and run_all:

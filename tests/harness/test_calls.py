@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -19,8 +21,10 @@ from acp_harness.faults.report import RunView, write_report
 from acp_harness.faults.runner import plan_run
 from acp_harness.faults.scenario import find_scenario
 from acp_harness.faults.settings import Expectations
+from acp_harness.faults.workload import SAMPLE_PREFIX
 from acp_harness.simulation.limit_invariant import ExpectedCharge
 from replication.policy.file.loading import parse_policy, read_policy
+from replication.policy.source_files import SourceFiles, write_copy
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -119,6 +123,28 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
     assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine.threshold) == ("approve", False, 0)
     assert supplied.approvers is None
     assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
+
+
+@pytest.mark.parametrize("file", ["my-voter.py", "mine.toml"])
+@pytest.mark.parametrize(("scenario", "otherwise"), [("coordinator-killed", "approve"), ("voter-manual-votes", None)])
+def test_supplied_voter_function_sees_only_the_samples(
+    file: str, scenario: str, otherwise: str | None, tmp_path: Path
+) -> None:
+    (tmp_path / "my-voter.py").write_text("def vote(proposal):\n    return 'reject'\n")
+    (tmp_path / "mine.toml").write_text('voter = { entry = "my-voter:vote", timeout_seconds = 7 }')
+    plan = plan_run(find_scenario(scenario), policy=str(tmp_path / file))
+    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
+    inputs.write_policy()
+    write_copy(tmp_path / "node", SourceFiles.read(tmp_path / "policy").copy)
+    voter = parse_policy(read_policy(tmp_path / "node")).voter
+    assert voter is not None
+    assert (inputs.has_function, voter.timeout_seconds) == (True, 7 if file == "mine.toml" else 60)
+    program = (
+        f"from {voter.entry.replace(':', ' import ')}\nfrom types import SimpleNamespace\n"
+        f"print(*(vote(SimpleNamespace(target=target)) for target in ('{SAMPLE_PREFIX}1', 'read-agent-1')))"
+    )
+    answers = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path / "node", text=True)
+    assert answers == f"reject {otherwise}\n"
 
 
 def test_supplied_limit_stays_in_force_and_changes_no_expected_verdict(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.scenario_runs import VOTERS, ScenarioRun, entries_without, tampered
 
 from acp_harness.faults.checks import (
@@ -42,6 +43,7 @@ from replication.protocol.schema.records import (
     Signed,
     Timeout,
 )
+from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -120,6 +122,18 @@ def test_durability_check_detects_loss_of_acknowledged_write(run: ScenarioRun, l
     assert "m1 is missing" in violations_of(
         check_durability, run.with_export(entries=entries_without(run.export, lost))
     )
+
+
+def test_durability_check_with_only_a_late_vote_reports_the_acknowledged_vote_as_lost(run: ScenarioRun) -> None:
+    ledger = LedgerBuilder(rules=ClusterRules(protocol_version=3))
+    proposal = ledger.proposal()
+    ledger.block(ledger.batch(proposal), *ledger.votes(proposal, approve="m1 m2 m3"))
+    ledger.block(*ledger.votes(proposal, approve="m4", late=True))
+    export = AuditLogExport(tuple(ledger.export()))
+    assert export.count("vote") == 4
+    run.operations.clear()
+    run.add("vote", {}, {"proposal_id": "prop-0001"}, node="m4")
+    assert "vote of m4 on prop-0001" in violations_of(check_durability, run.run_data(exports={"m1": export}))
 
 
 def test_durability_check_detects_loss_of_acknowledged_vote(run: ScenarioRun) -> None:

@@ -38,13 +38,19 @@ class History:
         return self.add(ChargedCall(*subject, (charge(amount),) if charges is None else tuple(charges), 1), time_ms)
 
     def reviewed(
-        self, amount: int, warnings: int = 0, approvers: int = 0, operators: int = 0, decision: str = "approved"
+        self,
+        amount: int,
+        warnings: int = 0,
+        approvers: int = 0,
+        operators: int = 0,
+        decision: str = "approved",
+        late: bool = False,
     ) -> bool:
         verdicts = {voter: Mock(charges=(charge(amount),), excess=(0,) * (voter < warnings)) for voter in range(4)}
         proposal = Mock(Proposal, target=LIMIT.call(amount).agent, call=Mock(tool=LIMIT.tool, verdicts=verdicts))
         self.add(Mock(InclusionProof, item=proposal), 0)
         for voter in range(4):
-            vote = Mock(proposal="digest", value="approve", requested_by="alice" * (voter < operators))
+            vote = Mock(proposal="digest", value="approve", requested_by="alice" * (voter < operators), late=late)
             self.add(Mock(CommittedBallot, ballot=Mock(votes=[vote])), 0, f"node-{voter}")
         approvals = dict.fromkeys(range(approvers), Mock(value="approve"))
         return self.add(Mock(Tally, proposal="digest", decision=decision, approvals=approvals), 0)
@@ -60,6 +66,10 @@ def test_invariant_fails_exactly_if_any_window_is_too_full(calls: list[tuple[int
 @pytest.mark.parametrize("charges", [(), (charge(299),), (charge(300, window_ms=9_999),)])
 def test_invariant_fails_for_a_call_without_its_charge(charges: tuple[Charge, ...]) -> None:
     assert History().charged(300, 0, charges=charges)
+
+
+def test_invariant_takes_no_late_vote_for_the_approval_of_an_excess() -> None:
+    assert History().reviewed(1001, warnings=2, operators=2, late=True)
 
 
 def test_invariant_fails_for_a_request_that_is_charged_twice() -> None:

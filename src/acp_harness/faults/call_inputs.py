@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from acp_harness.faults.outcome import RunPlan
+from acp_harness.faults.workload import SAMPLE_PREFIX
 from acp_harness.simulation.limit_invariant import ExpectedCharge, SumLimit
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.canonical import canonical_json
@@ -24,6 +25,7 @@ from replication.admin.enrollment.provision import parse_policy
 from replication.consensus.rules import commit_quorum
 from replication.policy.errors import PolicyError
 from replication.policy.file import loading
+from replication.policy.file.format import VoterTable
 from replication.policy.file.limits import AmountError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
@@ -43,6 +45,17 @@ vote = "approve"
 reason = "harness"
 """
 """The policy file that approves the workload's proposals."""
+
+VOTER_MODULE: Final = """
+import {module} as supplied
+
+_vote = supplied.{function}
+
+
+def vote(proposal):
+    return _vote(proposal) if proposal.target.startswith({prefix!r}) else {otherwise!r}
+"""
+"""The module that shows a supplied voter function only the samples, so that it cannot upset the plan of the run."""
 
 OWN_AGENT: Final = "acp-harness"
 
@@ -89,6 +102,7 @@ class CallInputs:
         files: The files that the harness has composed, by name, or none if the policy runs unchanged.
         approves_proposals: Whether the policy approves the workload's proposals, so that no client must vote on them.
         has_built_in_policy: Whether the voters have `BUILT_IN_POLICY` and `BUILT_IN_LIMIT`.
+        has_function: Whether a supplied voter function votes on the workload's samples.
     """
 
     policy: PolicySettings
@@ -96,6 +110,7 @@ class CallInputs:
     files: Mapping[str, bytes] = field(default_factory=dict)
     approves_proposals: bool = False
     has_built_in_policy: bool = False
+    has_function: bool = False
 
     def write_policy(self) -> None:
         """Write the files that the harness has composed."""
@@ -118,11 +133,13 @@ async def load_inputs(plan: RunPlan, policy_dir: Path) -> CallInputs:
         OperatorError: The policy or a trace file is invalid, or the policy denies every call.
     """
     is_manual = plan.scenario.cluster.policy == "manual"
+    voter = None
     if plan.policy:
         policy = parse_policy(plan.policy)
         files = {}
         if policy.file:
-            loading.parse_policy(loading.read_policy(Path(policy.file)))  # An error must name the user's own file.
+            # An error must name the user's own file.
+            voter = loading.parse_policy(loading.read_policy(Path(policy.file))).voter
             files = _composed(SourceFiles.read(Path(policy.file)).copy)
         calls = await _judge(plan, files)
         if all(call.charges or call.verdict is VerdictValue.DENY for call in calls):
@@ -137,10 +154,35 @@ async def load_inputs(plan: RunPlan, policy_dir: Path) -> CallInputs:
         files = _composed({"tools.toml": BUILT_IN_POLICY + BUILT_IN_LIMIT.table.encode()})
     if policy.kind != PolicyKind.FILE:
         return CallInputs(policy, calls)
-    if not is_manual:
+    if voter:
+        files = _with_voter(files, voter, None if is_manual else "approve")
+    elif not is_manual:
         files["acp-harness-proposals.toml"] = APPROVE_PROPOSALS
     policy = replace(policy, file=str(policy_dir))
-    return CallInputs(policy, calls, files, approves_proposals=not is_manual, has_built_in_policy=not plan.policy)
+    return CallInputs(
+        policy,
+        calls,
+        files,
+        approves_proposals=not is_manual,
+        has_built_in_policy=not plan.policy,
+        has_function=bool(voter),
+    )
+
+
+def _with_voter(files: Mapping[str, bytes], voter: VoterTable, otherwise: str | None) -> dict[str, bytes]:
+    """Add the files with which a supplied function votes on the samples. Other proposals get the answer `otherwise`."""
+    # A node copies only the modules that `import` statements name, and such a name cannot have a hyphen.
+    module, _, function = voter.entry.replace("-", "_").partition(":")
+    importable = {name.replace("-", "_"): source for name, source in files.items() if name.endswith(".py")}
+    source = VOTER_MODULE.format(module=module, function=function, prefix=SAMPLE_PREFIX, otherwise=otherwise)
+    table = _inline_toml({"entry": "acp_harness_voter:vote", "timeout_seconds": voter.timeout_seconds})
+    policy = f"agents = []\nvoter = {table}\n"
+    return {
+        **files,
+        **importable,
+        "acp_harness_voter.py": source.encode(),
+        "acp-harness-proposals.toml": policy.encode(),
+    }
 
 
 def _write(files: Mapping[str, bytes], directory: Path) -> None:
@@ -156,11 +198,12 @@ def _composed(files: Mapping[str, bytes], omitted: Sequence[str] = ("approvers",
 
 def _for_harness(content: bytes, omitted: Sequence[str]) -> bytes:
     """Return a policy file that enforces, and that leaves proposals and quarantines to the plan of the run."""
-    table = {key: value for key, value in parse_toml(content.decode()).items() if key not in ("mode", "proposal")}
+    table = parse_toml(content.decode())
     for section in (table, *table.get("tools", {}).values()):
         for key in omitted:
             section.pop(key, None)
-    table.pop("quarantine", None)
+    for key in ("mode", "proposal", "voter", "quarantine"):
+        table.pop(key, None)
     return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
 
 

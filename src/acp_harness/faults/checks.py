@@ -20,7 +20,7 @@ from acp_harness.faults.calls import CallPlan, CallRecord, Event
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import FILLER_TARGET
-from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
+from acp_harness.faults.workload import SAMPLE_PREFIX, Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import StatementHistory
 from acp_harness.simulation.limit_invariant import KnownRequests, LimitInvariant
 from replication._util.codec import decode
@@ -38,6 +38,7 @@ from replication.protocol.schema.records import (
     Receipt,
     Signed,
     Tally,
+    Vote,
 )
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.export import Export
@@ -106,8 +107,16 @@ class AuditLogExport:
             for entry in self.entries
             if isinstance(entry.data, CommittedBallot)
             for vote, name in zip(entry.data.ballot.votes, entry.data.proposals, strict=True)
-            if name
+            if name and not vote.late
         ]
+
+    @cached_property
+    def votes_on_samples(self) -> list[Vote]:
+        """The counted votes and the late votes on the proposals that the workload has made for a voter function."""
+        samples = {name for name, proposal in self.proposals.items() if proposal.target.startswith(SAMPLE_PREFIX)}
+        ballots = (entry.data for entry in self.entries if isinstance(entry.data, CommittedBallot))
+        named = (pair for cast in ballots for pair in zip(cast.ballot.votes, cast.proposals, strict=True))
+        return [vote for vote, name in named if name in samples]
 
     @cached_property
     def receipts(self) -> Counter[str]:

@@ -60,6 +60,7 @@ class ClusterRun:
             plan.seed,
             cluster.now_ms,
             is_manual=not inputs.approves_proposals,
+            has_function=inputs.has_function,
         )
         self.operators = Operators(admin, self.workload)
         self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs, cluster.now_ms)

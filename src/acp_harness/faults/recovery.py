@@ -22,6 +22,7 @@ from acp_harness.faults.outcome import SUCCESSOR_DIR
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import CommandError
+from acp_harness.faults.workload import SAMPLE_PREFIX
 from agent_consensus.calls import ToolCall
 from agent_consensus.results import AgentStatus
 from replication.enforcer.permits.store import STORE_FILE
@@ -69,7 +70,9 @@ async def prepare_loss(run: ClusterRun, log: FaultLog) -> LastState | None:
 async def _statuses(run: ClusterRun) -> dict[str, AgentStatus]:
     requests = (operation.request for operation in run.workload.operations)
     targets = dict.fromkeys(request["target"] for request in requests if "target" in request)
-    return {target: (await run.agents.permits.acheck(target)).status for target in targets}
+    # A slow voter function can approve a hold on a sample's target at any moment.
+    planned = (target for target in targets if not target.startswith(SAMPLE_PREFIX))
+    return {target: (await run.agents.permits.acheck(target)).status for target in planned}
 
 
 async def replace_cluster(run: ClusterRun, log: FaultLog, inputs: CallInputs) -> bool:

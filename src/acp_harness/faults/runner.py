@@ -186,6 +186,9 @@ async def _run_and_check(
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} distinct calls")
+    if inputs.has_function:
+        votes = run_data.longest.votes_on_samples
+        progress(f"  the voter function cast {len(votes)} votes, {sum(vote.late for vote in votes)} of them late")
     progress("running checks", transient=True)
     checks = await asyncio.to_thread(run_checks, run_data)
     for check in await asyncio.to_thread(run_checks, successor) if successor else ():

@@ -44,6 +44,12 @@ RETRY_FRACTION: Final = 0.1
 EXECUTE_FRACTION: Final = 0.1
 """The fraction of approved proposals for which the proposer records an execution receipt."""
 
+SAMPLE_PREFIX: Final = "sample-agent-"
+"""The start of the target of each proposal that is made for a supplied voter function."""
+SAMPLE_PAUSE_SECONDS: Final = 0.5
+SAMPLE_EXPIRY_MS: Final = 60_000
+"""The lifetime of such a proposal, which keeps undecided ones from using up the quota of open proposals."""
+
 KNOWN_PROPOSALS: Final = 500
 """The number of most recent proposals from which readers choose."""
 
@@ -105,6 +111,10 @@ class Workload:
     """The clients of one run, which record their calls in `operations` until they are stopped.
 
     `load_config` loads a client's configuration from the client's own directory, given the client's name.
+
+    With `has_function`, one more client makes *samples*: proposals that are left to the supplied voter function, and
+    whose decision nobody awaits. The function may block or crash the policy's process, so the other proposals also get
+    approvals from clients.
     """
 
     def __init__(
@@ -115,6 +125,7 @@ class Workload:
         now_ms: Callable[[], float],
         *,
         is_manual: bool,
+        has_function: bool = False,
     ) -> None:
         self.operations: list[Operation] = []
         self.timeout_seconds = settings.timeout_seconds
@@ -124,6 +135,8 @@ class Workload:
         self._load_config = load_config
         self._voters: list[str] = []
         self._is_manual = is_manual
+        self._has_function = has_function
+        self._samplers: list[asyncio.Task[None]] = []
         self._known: list[str] = []
         self._proposers: list[asyncio.Task[None]] = []
         self._readers: list[asyncio.Task[None]] = []
@@ -139,19 +152,21 @@ class Workload:
         for number in range(self._settings.readers):
             name = f"reader-{number + 1}"
             self._readers.append(self._spawn(name, self._read_all, self._load_config(name)))
+        if self._has_function:
+            self._samplers.append(self._spawn("sampler", self._sample_all, self._load_config("sampler")))
 
     def set_voters(self, config: ClientConfig) -> None:
-        """Give the readers the names of the voters in `config`, and vote at each voter if the policy is manual."""
+        """Give the readers the names of the voters in `config`, and vote at each voter if the policy may not."""
         self._voters = [endpoint.voter_id for endpoint in config.endpoints]
-        for voter in self._voters if self._is_manual else ():
+        for voter in self._voters if self._is_manual or self._has_function else ():
             if voter not in self._voting:
                 self._voting[voter] = self._spawn(f"voter-of-{voter}", self._vote_all, config.only(voter))
 
     async def restart(self) -> None:
         """Replace the proposers and readers with new clients, and re-raise any old client's exception."""
-        for error in await _cancel([*self._proposers, *self._readers]):
+        for error in await _cancel([*self._proposers, *self._readers, *self._samplers]):
             raise error
-        self._proposers, self._readers = [], []
+        self._proposers, self._readers, self._samplers = [], [], []
         self.start()
 
     async def test_proposers(self, seconds: float) -> str:
@@ -181,7 +196,7 @@ class Workload:
 
     async def abandon(self) -> list[Exception]:
         """Cancel all clients immediately, and return the exceptions of the clients that had failed."""
-        return await _cancel([*self._proposers, *self._readers, *self._voting.values()])
+        return await _cancel([*self._proposers, *self._readers, *self._samplers, *self._voting.values()])
 
     def _spawn(
         self, process: str, work: Callable[..., Coroutine[Any, Any, None]], handle: ClientConfig
@@ -255,7 +270,7 @@ class Workload:
             if operation.is_ok:
                 self._known.append(operation.response["proposal_id"])
                 if operation.response["decision"] == "approved" and rng.random() < EXECUTE_FRACTION:
-                    name = self._known[-1]
+                    name = operation.response["proposal_id"]
                     receipt_request_id = new_request_id()
                     call = client.record_execution(
                         name, "succeeded", "workload", request_id=receipt_request_id, timeout_seconds=seconds
@@ -263,6 +278,25 @@ class Workload:
                     receipt_request = {"request_id": receipt_request_id, "proposal_id": name}
                     await self.record(process, "execute", "", receipt_request, call)
             await self._pause(PROPOSER_PAUSE_SECONDS)
+
+    async def _sample_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
+        while True:
+            self._proposal_counts[process] += 1
+            action, target = rng.choice(ACTIONS), f"{SAMPLE_PREFIX}{self._proposal_counts[process]}"
+            request = {"request_id": new_request_id(), "action": action, "target": target}
+            call = client.propose(
+                action,
+                target,
+                {"score": round(rng.random(), 3)},
+                deny=["send_*"] if action == "restrict" else [],
+                expiry_ms=SAMPLE_EXPIRY_MS,
+                request_id=request["request_id"],
+                timeout_seconds=self._settings.timeout_seconds,
+            )
+            operation = await self.record(process, "submit", "", request, call)
+            if operation.is_ok:
+                self._known.append(operation.response["proposal_id"])
+            await asyncio.sleep(SAMPLE_PAUSE_SECONDS)
 
     async def _pause(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the workload is stopped."""
@@ -275,11 +309,12 @@ class Workload:
     async def _vote_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
         """Cast one manual vote at a single node on each open proposal of the proposers."""
         voter = process.removeprefix("voter-of-")
+        values = (VoteValue.APPROVE, VoteValue.APPROVE, VoteValue.REJECT) if self._is_manual else (VoteValue.APPROVE,)
         voted: set[str] = set()
         while True:
             for name in await self._open_proposals(client, voter):
                 if name not in voted:
-                    value = rng.choice((VoteValue.APPROVE, VoteValue.APPROVE, VoteValue.REJECT))
+                    value = rng.choice(values)
                     request = {"proposal_id": name, "value": value.value}
                     call = client.vote(
                         name, value, "workload", timeout_seconds=self._settings.timeout_seconds, node=voter

@@ -25,7 +25,7 @@ from replication.node.storage.proofs import decision_certificate, export_lines
 from replication.protocol.ordering.messages import Message
 from replication.protocol.schema.epochs import Remove, Replace, UpdateRules
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import ApprovedChange, Charge, ChargeRequest
+from replication.protocol.schema.records import ApprovedChange, Charge, ChargeRequest, SignedBallot, Vote
 from replication.protocol.schema.voting_rules import ClusterRules
 
 MESSAGES_PER_KIND: Final = 12
@@ -111,7 +111,7 @@ def build_corpus() -> Corpus:
         changes = UpdateRules(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
         applied = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, ApprovedChange)]
         corpus.changes = [*map(encode, changes), *(bytes(change.change) for change in applied)]
-        corpus.commands.append(_charge_request())
+        corpus.commands += _charge_request(), _late_ballot(world)
     return corpus
 
 
@@ -122,6 +122,12 @@ def _charge_request() -> bytes:
     charge = Charge("ab" * 16, 60_000, "0.25", "1000", "cd" * 16, "review")
     verdict = structs.replace(request.verdicts["m0"], charges=(charge,), excess=(0,))
     return encode(generator.sign(structs.replace(request, verdicts={"m0": verdict})))
+
+
+def _late_ballot(world: World) -> bytes:
+    """Return a ballot of late votes. The simulated ones come too late in the run to be among the samples."""
+    votes = tuple(Vote(digest * 32, "reject", "as seen", late=True) for digest in ("ab", "cd"))
+    return encode(SignedBallot.by("m0", world.keys["m0"], world.genesis.cluster, 0, votes))
 
 
 def example(kind: Any) -> Any:

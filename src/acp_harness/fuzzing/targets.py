@@ -26,7 +26,7 @@ from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.pki import check_ca_bundle, check_certificate
 from replication.protocol.crypto.roles import identity_from_uris
-from replication.protocol.errors import CertificateError, ChangeError, CommandError, GenesisError
+from replication.protocol.errors import CertificateError, ChangeError, CommandError, GenesisError, UpgradeNeededError
 from replication.protocol.ledger.admission import read_command, require_valid_content
 from replication.protocol.ordering import messages
 from replication.protocol.ordering.safety_rules import SafetyState
@@ -236,7 +236,8 @@ TARGETS: Final = {
                lambda: build_corpus().stored, mutate_json),
         Target("change", "governance changes", _change, (MalformedError, ChangeError), 20,
                lambda: build_corpus().changes, mutate_json),
-        Target("genesis", "the genesis file", _genesis, (GenesisError,), 5, lambda: [build_corpus().genesis.raw]),
+        Target("genesis", "the genesis file", _genesis, (GenesisError, UpgradeNeededError), 5,
+               lambda: [build_corpus().genesis.raw]),
         Target("config", "config.toml", _config, (ConfigError, UnicodeDecodeError), 10,
                lambda: [format_config(_CONFIG).encode()]),
         Target("policy", "policy files", lambda raw: validate_policy({"policy.toml": raw.decode()}),

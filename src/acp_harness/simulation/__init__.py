@@ -8,7 +8,7 @@ safety invariants are checked. The second phase heals a quorum of correct voters
 * `world`, `runner`: running one scenario, and running many in parallel.
 * `approvers`, `permits`: simulated approvers and requests for verdicts.
 * `offenders`: agents whose denied calls lead to a quarantine, and attacks on that quarantine.
-* `checkers`, `liveness`: the safety and liveness invariants.
+* `checkers`, `late_votes`, `liveness`: the safety and liveness invariants.
 * `attacks`, `coalition`: randomized Byzantine behavior, and the knowledge that Byzantine voters share.
 * `strategies`: Byzantine voters that follow one strategy for a whole run.
 * `twins`: an exhaustive search of small scenarios with a duplicated voter.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import random
 import re
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Final
 
@@ -19,9 +20,11 @@ from msgspec.structs import replace
 from acp_harness.simulation.checkers import own_statement
 from acp_harness.simulation.host import Environment, Host, Pairs
 from replication._util.codec import encode
+from replication._util.limits import LATE_VOTES_VERSION
 from replication.errors import ReplicationError
 from replication.node.core import Core
 from replication.protocol.ledger.admission import read_command
+from replication.protocol.ledger.state import OpenProposal
 from replication.protocol.ordering import messages
 from replication.protocol.ordering.application import Command
 from replication.protocol.ordering.equivocation import statements_conflict
@@ -53,6 +56,7 @@ from replication.protocol.schema.records import (
     SignedBallot,
     SignedBatch,
     Suspect,
+    TallyCause,
     Timeout,
     Vote,
     has_type,
@@ -67,6 +71,9 @@ MESSAGES_PER_WINDOW: Final = 40
 
 Without a limit, replies to replies would crowd all other events out of the simulation.
 """
+
+REMEMBERED_PROPOSALS: Final = 64
+"""The number of recent proposals on which an attack casts late votes."""
 
 ATTACKS: Final[dict[str, type[Attack]]] = {}
 """The attack classes by name."""
@@ -84,7 +91,8 @@ class Attack:
 
     def __init_subclass__(cls) -> None:
         cls.name = kebab(cls.__name__)
-        ATTACKS[cls.name] = cls
+        if not cls.__name__.startswith("_"):  # A private class only shares code between attacks.
+            ATTACKS[cls.name] = cls
 
     def __init__(self, host: Any) -> None:
         self.host = host
@@ -767,6 +775,121 @@ class ForgeVotes(Attack):
             own = SignedBallot.by(self.host.voter, self.host.key, self.cluster, command.epoch, votes)
             forged = replace(own, statement=replace(own.statement, signer=self.rng.choice(self.others())))
             self.send(self.others(), CommandOffer(Raw(encode(forged)), self.rng.random() < 0.5))
+
+
+# Attacks on late votes.
+
+
+class _LateVoteAttack(Attack):
+    """The base class of the attacks that sign late votes on the proposals that they have seen.
+
+    The late votes of the attacker's own node are dropped. They would contradict those of the attack, and the cluster
+    refuses all late votes of a voter that is proven faulty without looking any closer.
+    """
+
+    def __init__(self, host: Any) -> None:
+        super().__init__(host)
+        self._seen = deque[str](maxlen=REMEMBERED_PROPOSALS)
+
+    def incoming(self, sender: str, message: Message) -> None:
+        state = self.core.application.state
+        self._seen += [digest for digest in (*state.open, *state.block.results) if digest not in self._seen]
+
+    def outgoing(self, to: str, message: Message) -> Sequence[Message]:
+        command = command_of(message, SignedBallot)
+        return () if command is not None and command.body.is_late else (message,)  # type: ignore[union-attr]
+
+    def targets(self) -> defaultdict[str, list[str]]:
+        """Return the digests of recent proposals, by what a late vote of this voter on them would be."""
+        state = self.core.application.state
+        targets = defaultdict[str, list[str]](list)
+        for digest in self._seen:
+            known = state.known(digest)
+            if known is None or isinstance(known, OpenProposal):
+                kind = "open"
+            elif self.epoch.rules.protocol_version < LATE_VOTES_VERSION:
+                kind = "protocol 2"
+            elif self.host.voter in known.votes:
+                kind = "counted"
+            elif known.action in ("permit", "governance"):
+                kind = known.action
+            elif known.cause != TallyCause.SETTLED:
+                kind = "expired"
+            else:
+                kind = "awaited" if state.takes_late_vote(digest, self.host.voter) else "no longer awaited"
+            targets[kind].append(digest)
+        return targets
+
+    def ballot(self, *votes: Vote) -> SignedBallot:
+        return SignedBallot.by(self.host.voter, self.host.key, self.cluster, self.epoch.number, votes)
+
+    def offer(self, variant: str, command: SignedBallot | Equivocation) -> None:
+        """Send a command to all other voters."""
+        self.fire(variant)
+        self.send(self.others(), CommandOffer(Raw(encode(command)), self.rng.random() < 0.5))
+
+
+class ForgeLateVotes(_LateVoteAttack):
+    """An attack that sends late votes that are malformed, in another voter's name, or on proposals that take none."""
+
+    def outgoing(self, to: str, message: Message) -> Sequence[Message]:
+        # The voter stays out of the tallies of tool calls, so that only the kind of proposal is against its late vote.
+        command = command_of(message, SignedBallot)
+        items = (self.core.application.state.open.get(digest) for digest in (command.about if command else ()))
+        return () if any(item and item.proposal.call for item in items) else super().outgoing(to, message)
+
+    def act(self) -> None:
+        targets = self.targets()
+        unknown = self.rng.randbytes(32).hex()
+        forgeries = {"unknown": self.ballot(_late_vote(unknown))}
+        for kind in ("open", "protocol 2", "permit", "governance", "expired", "no longer awaited"):
+            if targets[kind]:
+                forgeries[kind] = self.ballot(_late_vote(self.rng.choice(targets[kind])))
+        if targets["awaited"]:
+            vote = _late_vote(self.rng.choice(targets["awaited"]))
+            forgeries["mixed"] = self.ballot(vote, Vote(unknown, "reject"))
+            forgeries["height"] = self.ballot(replace(vote, height=self.replica.height + 1))
+            forgeries["revision"] = self.ballot(replace(vote, revision=1))
+        for digest, poll in list(self.core.application.state.late_polls.items())[-1:]:
+            own = self.ballot(_late_vote(digest))
+            for victim in (name for name in self.others() if name not in poll.votes):
+                forgeries["another voter"] = replace(own, statement=replace(own.statement, signer=victim))
+        self.offer(*self.rng.choice(list(forgeries.items())))
+
+
+class RepeatLateVotes(_LateVoteAttack):
+    """An attack that casts valid late votes, and keeps repeating them in new ballots after they are recorded."""
+
+    def act(self) -> None:
+        targets = self.targets()
+        for kind, variant in ("awaited", "before the commit"), ("no longer awaited", "after the commit"):
+            if targets[kind]:
+                vote = _late_vote(self.rng.choice(targets[kind]))
+                # The second vote makes each ballot a new command, so that the mempool cannot discard it as a copy.
+                for _ in range(2):
+                    self.offer(variant, self.ballot(vote, _late_vote(self.rng.randbytes(32).hex())))
+
+
+class ContradictLateVotes(_LateVoteAttack):
+    """An attack that follows a counted vote with a late vote, and sometimes signs two different late votes."""
+
+    def act(self) -> None:
+        targets = self.targets()
+        if targets["counted"]:
+            self.offer("counted", self.ballot(_late_vote(self.rng.choice(targets["counted"]))))
+        # This proves the voter faulty, so it should not happen before the other attacks have had their chance.
+        if self.rng.random() < 0.05 and (digests := targets["awaited"] or targets["protocol 2"]):
+            vote = _late_vote(self.rng.choice(digests))
+            ballots = self.ballot(vote), self.ballot(replace(vote, value="approve"))
+            for ballot in ballots:
+                self.offer("two late votes", ballot)
+            if targets["protocol 2"]:
+                first, second = (ballot.inclusion_proof(0) for ballot in ballots)
+                self.offer("proof under protocol 2", Equivocation(self.host.voter, first, second))
+
+
+def _late_vote(digest: str) -> Vote:
+    return Vote(digest, "reject", "attack", late=True)
 
 
 # Malformed and forged messages.

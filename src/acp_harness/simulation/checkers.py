@@ -10,7 +10,8 @@
 * audit log, false accusation: The independent verifier accepts the whole audit log, and only Byzantine voters are
   recorded as faulty (A2, A3, A6, A8).
 
-`World` checks progress (A7) after it has healed a quorum.
+`late_votes` has the invariants of late votes, and `Host` checks that a policy's answer is final. `World` checks
+progress (A7) after it has healed a quorum.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from acp_harness.simulation.host import Environment, Host
+from acp_harness.simulation.late_votes import LateVoteChecker
 from replication._util.codec import decode, encode, type_tag
 from replication.errors import VerificationError
 from replication.node.storage.database import Write
@@ -107,6 +109,7 @@ class Checkers:
         self._safety_states: dict[str, SafetyState] = {}
         self._acknowledged: dict[str, int] = {}
         self._latest_ms = 0
+        self._late_votes = LateVoteChecker(world)
 
     def _violate(self, rule: str, detail: str) -> None:
         self._world.engine.violate(rule, detail)
@@ -136,6 +139,7 @@ class Checkers:
                 self._violate(
                     "validity", f"block {header.height} of {host.endpoint} is {ahead_ms} ms too far in the future"
                 )
+            self._late_votes.committed(committed.block, self.epoch)
             self.chain.append(header)
             self.epoch = committed.execution.state.epoch
             self._longest = host
@@ -187,6 +191,7 @@ class Checkers:
 
     def sent(self, host: Host, message: Message, *, is_durable: bool) -> None:
         """Check that a correct voter's outgoing statement is durable and conflicts with no earlier statement (A5)."""
+        self._late_votes.sent(host, message)
         if isinstance(message, Heartbeat) and message.fresh is not None and not (host.is_faulty or host.was_restored):
             self._check_fresh(host, message.fresh.record)
         signed = None if host.is_faulty else own_statement(message, host.voter)
@@ -219,6 +224,7 @@ class Checkers:
         for proposal_id, entry in self._acknowledged.items():
             if entry < store.state.size and store.entry(entry).proposal_id != proposal_id:
                 self._violate("durability", f"{proposal_id} was acknowledged as entry {entry}, but that entry differs")
+        self._late_votes.finish()
 
 
 def _safety_state_regressions(before: SafetyState, after: SafetyState, height: int) -> Iterator[str]:

@@ -12,14 +12,18 @@ from functools import partial
 from typing import Final
 
 from acp_harness.simulation.scenario import (
+    BEHAVIORS,
     CrashFaults,
     Faulty,
     NetworkFaults,
     Scenario,
+    VoterFunction,
     draw_healing,
     draw_mixed,
     towards_disks,
     towards_views,
+    with_functions,
+    with_protocol,
 )
 from replication.consensus.rules import max_byzantine_faults
 
@@ -176,6 +180,24 @@ def _offenders(rng: random.Random, scenario: Scenario) -> Scenario:
     healing = replace(draw_healing(rng, scenario.voters, faulty), others="active")
     scenario = replace(scenario, offenders=3, lock_targets=rng.random() < 0.5)
     return replace(scenario, faulty=faulty, spares=0, epochs=(), healing=healing, window_ms=20_000)
+
+
+@family("offenders-and-functions")
+def _offenders_and_functions(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Add voter functions to the family "offenders". Often all of them reject everything, or all of them hang."""
+    behaviors = rng.choice((("rejects",), ("hangs",), BEHAVIORS))
+    functions = tuple(
+        VoterFunction(position, rng.choice(behaviors), rng.choice((0, 2_000))) for position in range(scenario.voters)
+    )
+    return replace(_offenders(rng, scenario), functions=functions)
+
+
+@family("late-votes", 4, 5)
+def _late_votes(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Generate voter functions and attacks on late votes, in runs that are long enough to commit many late votes."""
+    changed = _with_faulty(rng, scenario, (), rng.randrange(scenario.voters))
+    changed = replace(changed, fault_ms=8_000, proposals=30, suspects=6, has_reviews=True, max_events=40_000)
+    return with_functions(rng, with_protocol(rng, replace(changed, is_unanimous=rng.random() < 0.5)))
 
 
 @family("lossy")

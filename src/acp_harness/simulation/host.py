@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import random
 import sqlite3
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from acp_harness.simulation.engine import Engine
@@ -19,6 +20,7 @@ from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
 from replication.api.messages import ApproverPolicy, FollowedGroup
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
 from replication.node.core import Core, Fetch, Ready
@@ -36,7 +38,7 @@ from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
-from replication.protocol.schema.records import Block, QuorumCertificate
+from replication.protocol.schema.records import Block, Proposal, QuorumCertificate
 
 Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its quorum certificate."""
@@ -45,6 +47,9 @@ START_MS = 1_700_000_001_000
 
 COUNTED_PREFIX = "counted-"
 """The name prefix of the agents on whose holds the simulated policy casts no vote, so that the counts decide."""
+
+FAILURES = 2
+"""The number of times that a voter function with the behavior "fails" fails on each proposal."""
 
 THRESHOLD = 3
 PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
@@ -143,6 +148,11 @@ class Host:
         self._pages: deque[tuple[Fetch, Pairs, int]] = deque()
         self.fetches: list[Fetch] = []
         """The requests for blocks that have neither been answered nor timed out."""
+        self._function = next((item for item in scenario.functions if item.position == position), None)
+        self._reloads = 0
+        self._failures = Counter[str]()
+        self._final_answers: set[str] = set()
+        """The digests of the proposals about which the running policy must not be asked again."""
         Store.format(self.disk, world.genesis, SafetyState())
 
     def local_ms(self) -> int:
@@ -164,6 +174,7 @@ class Host:
             self.store.hard_state_with_prefix("vote ").values(),
             disclosures=self.store.disclosures,
             has_policy=not follows,
+            has_function=not follows and self._function is not None,
             approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)) if follows else None,
             quarantine=QuarantinePolicy(
                 self.voter,
@@ -173,6 +184,7 @@ class Host:
             ),
             settings=world.settings,
         )
+        self._final_answers.clear()
         self._inbox.clear()
         self._pages.clear()
         self.fetches.clear()
@@ -216,6 +228,17 @@ class Host:
         """Suspend the process for `length_us` microseconds and queue its inputs, as on a swapping or frozen machine."""
         self.engine.fired["pause"] += 1
         self.paused_until_us = self.engine.now_us + length_us
+
+    def reload_policy(self) -> None:
+        """Load the same voter function again, and discard the evaluations that are in progress."""
+
+        def change(core: Core, _now_ms: int) -> None:
+            self.engine.fired["policy: reloaded"] += 1
+            self._final_answers.clear()
+            core.change_policy(has_policy=True, has_function=True, approver_policy=None)
+
+        self._reloads += 1
+        self.put(change)
 
     def wipe(self) -> None:
         """Replace the disk with an empty one and restart with a new incarnation ID, as a real node does."""
@@ -313,7 +336,7 @@ class Host:
         self._take_in(core, now_ms)
         if not core.is_full:
             for proposal, _ in core.take_policy_requests():
-                self._soon(self.rng.randrange(self.policy_us), self._decide, proposal.digest, proposal.target)
+                self._ask_policy(proposal)
         ready = core.ready(now_ms)
         spent_us = self.spent_us()
         if spent_us:
@@ -354,17 +377,54 @@ class Host:
         """Return the local time of the core's next timer."""
         return core.due_ms(self.local_ms())
 
+    def _ask_policy(self, proposal: Proposal) -> None:
+        """Start an evaluation, and check that nobody gets a second chance after an answer."""
+        if proposal.digest in self._final_answers and not self.is_faulty:
+            self.engine.violate("policy", f"{self.endpoint} asked again about {proposal.request_id} after an answer")
+        delay_us = self.rng.randrange(self.policy_us)
+        # A voter function sees neither governance nor tool calls.
+        behavior = "votes"
+        if self._function is not None and proposal.action != GOVERNANCE and proposal.call is None:
+            behavior = self._function.behavior
+            delay_us += 1000 * self._function.delay_ms
+        self._soon(delay_us, self._evaluate, proposal, behavior, self._reloads)
+
+    def _evaluate(self, core: Core, proposal: Proposal, behavior: str, reloads: int) -> None:
+        digest = proposal.digest
+        if reloads != self._reloads:
+            return
+        if self._failures[digest]:
+            self.engine.fired["policy: retried"] += 1
+        if behavior == "votes" or (behavior == "fails" and self._failures[digest] >= FAILURES):
+            self._decide(core, digest, proposal.target)
+            return
+        self.engine.fired[f"policy: {behavior}"] += 1
+        if behavior == "fails":
+            self._failures[digest] += 1
+            self.put(lambda core, now_ms: core.policy_failed(digest, "raised ConnectionError", now_ms))
+        elif behavior != "hangs":
+            self.put(partial(self._answer, digest, VoteValue.REJECT if behavior == "rejects" else None))
+
+    def _answer(self, digest: str, value: VoteValue | None, core: Core, now_ms: int) -> None:
+        # Only an early approval may be out of date by the time that its proposal is committed.
+        if value is not VoteValue.APPROVE or self.store.state.known(digest) is not None:
+            self._final_answers.add(digest)
+        if value is None:
+            core.policy_deferred(digest)
+        else:
+            core.policy_voted(digest, value, "as seen", now_ms)
+
     def _decide(self, _core: Core, digest: str, target: str) -> None:
         """Simulate the policy by approving with a probability that all voters share for each target."""
         scenario = self.world.scenario
         if target.startswith(COUNTED_PREFIX) and not self.is_faulty:
-            self.put(lambda core, _: core.policy_deferred(digest))
+            self.put(partial(self._answer, digest, None))
             return
         if self.is_faulty and (scenario.checks_liveness or target.startswith(COUNTED_PREFIX)):
             return
         approval_chance = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
         value = VoteValue.APPROVE if self.rng.random() < approval_chance or target == "voters" else VoteValue.REJECT
-        self.put(lambda core, now_ms: core.policy_voted(digest, value, "as seen", now_ms))
+        self.put(partial(self._answer, digest, value))
 
     def _written(self, core: Core, ready: Ready) -> None:
         self._is_writing = False

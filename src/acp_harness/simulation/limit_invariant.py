@@ -130,7 +130,7 @@ class LimitInvariant:
             self._proposals[entry.proposal_id] = data.item
         elif isinstance(data, CommittedBallot):
             for vote in data.ballot.votes:
-                if vote.value == "approve" and vote.requested_by:
+                if vote.value == "approve" and vote.requested_by and not vote.late:
                     self._manual_voters[vote.proposal].add(entry.actor_id)
         return []
 

@@ -22,7 +22,7 @@ from replication._util.codec import encode
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import VoteValue
 from replication.node.core import Core
-from replication.node.core.quarantine import QUARANTINE, RESTRICT
+from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX, RESTRICT
 from replication.protocol.schema.records import NO_EVIDENCE, Close, Proposal
 from replication.protocol.schema.restrictions import Restriction
 
@@ -112,7 +112,9 @@ class SimulatedOffenders:
         action = self._rng.choice(HOLD_ACTIONS)
         window_ms = self._rng.choice((1, 100, 60_000, 0))
         target = self._rng.choice(self._targets)
-        request_id = f"pre-empt-{next(self._numbers)}"
+        # A proposal that looks like a counted quarantine bypasses the voter functions, which must not gain it a vote.
+        prefix = self._rng.choice(("", REQUEST_PREFIX)) if self._world.scenario.functions else ""
+        request_id = f"{prefix}pre-empt-{next(self._numbers)}"
         proposal = Proposal(core.voter, request_id, action, target, NO_EVIDENCE, window_ms, 0, max(0, now_ms))
         core.propose(_ignore, replace(proposal, restriction=Restriction(review=("*",)) if action == RESTRICT else None))
 

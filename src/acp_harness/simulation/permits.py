@@ -20,6 +20,7 @@ from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
+from replication.consensus.model import VoteValue
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.errors import PeerError, VerificationError
 from replication.node.core import Core
@@ -27,6 +28,7 @@ from replication.node.errors import NotSigningError
 from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.permits.core.restrictions import RestrictionLookup
 from replication.policy.evaluation import Answer, Evaluation
+from replication.protocol.ledger.calls import proposal_for
 from replication.protocol.schema.epochs import Epoch, Voter
 from replication.protocol.schema.permits import (
     PermitRequest,
@@ -161,12 +163,29 @@ class SimulatedEnforcer:
         except PeerError as error:
             self._calls.fail([voter.id], str(error))
 
+    def _review(self, collector: VerdictCollector, voters: Epoch) -> None:
+        """Propose a call that needs a review. The correct voters' operators vote once the proposal is committed."""
+        proposer = self._rng.choice(self._world.correct)
+        salt = self._rng.randbytes(16).hex()
+        proposal, disclosure = proposal_for(collector.permit(), voters, proposer.voter, proposer.local_ms(), salt)
+
+        def approve(core: Core, now_ms: int) -> None:
+            core.vote(lambda *_: None, proposal.digest, VoteValue.APPROVE, "reviewed", now_ms)
+
+        def ask_operators(*_reply: object) -> None:
+            for host in self._world.correct:
+                self._world.engine.after(VERDICT_TIMEOUT_US, host.put, approve)
+
+        proposer.put(lambda core, _: core.propose(ask_operators, proposal, disclosure))
+
     def _check(self, collector: VerdictCollector, voters: Epoch, has_hold: bool) -> None:
         engine = self._world.engine
         request = collector.request
         outcome = collector.outcome or VerdictValue.DENY
         self.outcomes[request.tool, outcome] += 1
         engine.fired[f"permits: {outcome}"] += 1
+        if outcome == VerdictValue.REVIEW and self._world.scenario.has_reviews:
+            self._review(collector, voters)
         if outcome != VerdictValue.ALLOW:
             return
         if has_hold or request.tool != "read":

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Final
 
+from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from replication.consensus.rules import max_byzantine_faults
 
 ATTACKS: Final = (
@@ -21,6 +22,12 @@ ATTACKS: Final = (
 PROTOCOL_ATTACKS: Final = ("vote-all", "hide-lock", "equivocate", "certificates", "choose-floor")
 """The names of the attacks that work together to try to fork the chain."""
 
+LATE_ATTACKS: Final = ("contradict-late-votes", "forge-late-votes", "repeat-late-votes")
+"""The names of the attacks on late votes, which `with_functions` adds to a Byzantine voter's behavior."""
+
+BEHAVIORS: Final = ("votes", "fails", "defers", "rejects", "hangs")
+"""The values of `VoterFunction.behavior`."""
+
 _PARTITIONS: Final = ("halves", "isolate", "one-way", "ring", "bridge", "coordinator", "coordinator")
 
 
@@ -30,6 +37,19 @@ class Faulty:
 
     position: int
     attacks: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class VoterFunction:
+    """The voter function of the voter at `position`, which takes `delay_ms` for each proposal.
+
+    The behavior "votes" gives the same answers as a voter without a function, and so does "fails" once it has failed
+    twice on a proposal. "defers" always answers None, "rejects" rejects everything, and "hangs" never answers.
+    """
+
+    position: int
+    behavior: str = "votes"
+    delay_ms: int = 0
 
 
 @dataclass(frozen=True)
@@ -77,7 +97,7 @@ class CrashFaults:
 
 @dataclass(frozen=True)
 class EpochChange:
-    """A proposal at time `at_ms` to add, remove or reweight the voter at `position`."""
+    """A proposal at time `at_ms` to add, remove or reweight the voter at `position`, or to upgrade the protocol."""
 
     at_ms: int
     kind: str
@@ -115,6 +135,8 @@ class Scenario:
         syncs_ms: Each voter's permanent disk sync latency, in addition to `sync_us`.
         paced: The number of proposals per round that must be decided as fast as the network and disks allow.
         is_unanimous: Whether every policy approves every proposal.
+        protocol: The protocol version with which the cluster is founded.
+        reloads: The time and position of each policy reload.
     """
 
     seed: int
@@ -143,11 +165,16 @@ class Scenario:
     syncs_ms: tuple[int, ...] = ()
     paced: int = 0
     is_unanimous: bool = False
+    protocol: int = PROTOCOL_VERSION
+    functions: tuple[VoterFunction, ...] = ()
+    reloads: tuple[tuple[int, int], ...] = ()
     statements: int = 0
     """The number of approver actions. If nonzero, the voting rules require approvers and the last voter follows them.
     """
     suspects: int = 0
     """The number of agents that request permits and are quarantined during the run."""
+    has_reviews: bool = False
+    """Whether the suspects' calls that need a review become proposals, on which the operators vote."""
     offenders: int = 0
     """The number of agents whose denied calls reach the threshold. If nonzero, every voter counts calls."""
     lock_targets: bool = False
@@ -169,12 +196,36 @@ def draw(seed: int, *, lowest: int = 1, highest: int = 31) -> Scenario:
     """Generate the scenario for a seed, with between `lowest` and `highest` voters.
 
     Of all scenarios, 50% mix every kind of fault, 35% focus on view changes with Byzantine voters that try to fork the
-    chain, and 15% focus on crashes, disk wipes and restored backups.
+    chain, and 15% focus on crashes, disk wipes and restored backups. Half of each kind also have voter functions.
     """
     rng = random.Random(f"scenario/{seed}")
     changes = (lambda _, scenario: scenario, towards_views, towards_disks)
     change = rng.choices(changes, (0.5, 0.35, 0.15))[0]
-    return change(rng, draw_mixed(rng, seed, lowest, highest))
+    scenario = change(rng, with_protocol(rng, draw_mixed(rng, seed, lowest, highest)))
+    return with_functions(rng, scenario) if rng.random() < 0.5 else scenario
+
+
+def with_protocol(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Found a quarter of all clusters with the oldest protocol, and let half of those vote on an upgrade."""
+    if rng.random() < 0.75:
+        return scenario
+    upgrades = (EpochChange(rng.randrange(scenario.fault_ms), "upgrade", 0),) if rng.random() < 0.5 else ()
+    return replace(scenario, protocol=OLDEST_PROTOCOL_VERSION, epochs=(*scenario.epochs, *upgrades))
+
+
+def with_functions(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Give some voters a voter function and policy reloads, and let the Byzantine voters attack late votes too."""
+    positions = sorted(rng.sample(range(scenario.voters), rng.choice((1, 1, rng.randint(1, scenario.voters)))))
+    functions = tuple(
+        VoterFunction(position, rng.choices(BEHAVIORS, (5, 2, 1, 1, 1))[0], rng.choice((0, 100, 500, 2_000)))
+        for position in positions
+    )
+    reloads = tuple((rng.randrange(scenario.fault_ms), rng.choice(positions)) for _ in range(rng.choice((0, 0, 2))))
+    faulty = tuple(
+        Faulty(item.position, (*item.attacks, *sorted(rng.sample(LATE_ATTACKS, rng.randint(1, 2)))))
+        for item in scenario.faulty
+    )
+    return replace(scenario, functions=functions, reloads=reloads, faulty=faulty)
 
 
 def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scenario:

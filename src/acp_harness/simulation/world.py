@@ -22,6 +22,7 @@ from acp_harness.simulation.permits import SimulatedEnforcer
 from acp_harness.simulation.scenario import EpochChange, Healing, Scenario, TimedPartition, quorum_of
 from acp_harness.simulation.signatures import FastKey, fast_signatures
 from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import DEFAULT_APPROVAL_RULES, GOVERNANCE, ActionRules
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
@@ -30,7 +31,7 @@ from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
-from replication.protocol.schema.epochs import Add, Remove, Replace, Voter, prove_possession
+from replication.protocol.schema.epochs import Add, Remove, Replace, UpdateRules, Voter, prove_possession
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.protocol.schema.records import Proposal
 from replication.protocol.schema.restrictions import Restriction
@@ -85,7 +86,7 @@ def make_genesis(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
     # Use the scenario's window as the full quarantine window, so that voting closes. Other proposals expire instead.
     actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
     approval = replace(approval, actions=actions, lock_targets=scenario.lock_targets)
-    rules = ClusterRules(max_active_proposals=200, approval=approval)
+    rules = ClusterRules(max_active_proposals=200, approval=approval, protocol_version=scenario.protocol)
     if scenario.checks_liveness:
         rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS)
     founders = GenesisDocument("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")
@@ -191,6 +192,8 @@ class World:
                 engine.after(at_ms * 1000, self._crash, host)
         for at_ms, position, length_ms in scenario.crashes.pauses:
             engine.after(at_ms * 1000, self.hosts[self.names[position]].pause, length_ms * 1000)
+        for at_ms, position in scenario.reloads:
+            engine.after(at_ms * 1000, self.hosts[self.names[position]].reload_policy)
         for at_ms, position in scenario.wipes:
             engine.after(at_ms * 1000, self.hosts[self.names[position]].wipe)
         for backup_ms, restore_ms, position in scenario.restores:
@@ -307,7 +310,7 @@ class World:
             self.checkers.acknowledged(host, answer)
 
     def _change_voters(self, change: EpochChange, attempts: int) -> None:
-        """Propose a membership change. The policies approve it, and a new voter joins automatically."""
+        """Propose a membership change or an upgrade. The policies approve it, and a new voter joins automatically."""
         able = [host for host in self.correct if host.core is not None and host.voter in host.core.application.epoch]
         if not able or any(item.proposal.action == GOVERNANCE for item in able[0].core.application.state.open.values()):  # type: ignore[union-attr]
             if attempts:
@@ -321,6 +324,8 @@ class World:
             key = self.keys[name]
             possession = prove_possession(key, name, self.genesis.nonce)
             body: Any = Add(Voter(name, key.public_key, possession, address=f"10.0.0.{change.position + 1}:7001"))
+        elif change.kind == "upgrade":
+            body = UpdateRules(replace(epoch.rules, protocol_version=PROTOCOL_VERSION))
         elif change.kind == "remove" or voter is None:
             body = Remove(name)
         else:

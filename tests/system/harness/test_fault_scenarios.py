@@ -21,6 +21,7 @@ from tests.support.ui import traces
 from acp_harness.__main__ import main
 from acp_harness.bugs import SCENARIO_BUGS
 from acp_harness.faults.calls import CallPlan
+from acp_harness.faults.checks import AuditLogExport
 from acp_harness.faults.report import load_run
 from replication.cli.common.main import ExitCode
 
@@ -110,20 +111,19 @@ def test_fault_of_the_whole_cluster_ends_with_every_service_working(
 BASH = '[tools.Bash]\ncontent = ["command"]\nskip = ["commands"]\n'
 
 
-@pytest.mark.parametrize("policy", ["mine.toml", "python:mine:judge"])
+@pytest.mark.parametrize("policy", ["mine.toml", "checked.toml"])
 def test_supplied_calls_follow_every_plan_and_are_never_executed(
     policy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither policy sends a call to review, or approves a hold."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.syspath_prepend(tmp_path)
     Path("mine.toml").write_text(BASH + "deny = '!args.command.startsWith(\"touch\")'\n")
+    Path("checked.toml").write_text(BASH + '[[check]]\nname = "mine"\nentry = "mine:check"\n')
     Path("mine.py").write_text(
-        "from replication.policy import ToolCallInput\n"
-        "def judge(call):\n"
-        "    if isinstance(call, ToolCallInput):\n"
-        "        return 'allow' if call.arguments['command'].startswith('touch') else 'deny'\n"
+        "from replication.policy import Finding\n"
+        "def check(call):\n"
+        "    if not call.arguments['command'].startswith('touch'):\n"
+        "        return Finding('mine', 'only touch', deny=True)\n"
     )
     steps = (traces.step("a", "Bash", command=f"{program} {tmp_path}/executed") for program in ("touch", "mkdir"))
     traces.write_traces(Path("calls.jsonl"), *map(traces.run, steps))
@@ -133,6 +133,35 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     completed = {(call.tool, call.plan) for call in load_run(Path("run")).calls if call.is_complete}
     assert completed == {("Bash", plan) for plan in CallPlan if plan not in (CallPlan.LIMIT, CallPlan.GRANT)}
     assert not Path("executed").exists()
+
+
+UNHELPFUL_VOTER = """
+import asyncio
+import time
+
+def vote(proposal):
+    if proposal.voter == "node-1":
+        time.sleep(0.5)
+    if proposal.target.endswith("2"):
+        return None
+    return answer(2 if proposal.voter == "node-4" else 0)
+
+async def answer(seconds):
+    await asyncio.sleep(seconds)
+    return "reject", "never"
+"""
+
+
+def test_supplied_voter_that_is_slow_and_never_approves_votes_without_failing_the_run(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "my-voter.py").write_text(UNHELPFUL_VOTER)
+    options = ("--policy", tmp_path / "my-voter.py", "--output-dir", tmp_path / "run")
+    code, run = run_scenario(capsys, "storage-lost-wal", *options)
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert next(check for check in run["checks"] if check["name"] == "service")["detail"].endswith("all work")
+    export = AuditLogExport(tuple((tmp_path / "run/exports/node-1.jsonl").read_bytes().splitlines(keepends=True)))
+    assert {(vote.value, vote.reason) for vote in export.votes_on_samples} == {("reject", "never")}
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
 from replication._util.errors import MalformedError
+from replication.node.core.state_machine import LATE_FLUSH_MS
 from replication.protocol.errors import ProofError
 from replication.protocol.ordering.freshness import Freshness
 from replication.protocol.ordering.messages import read_message
@@ -33,7 +34,7 @@ def test_idle_cluster_renews_status_list_attestations_without_disk_writes() -> N
     world.until(lambda: oldest_attestation_ms(world) > 0, within_ms=1000)
     world.decide()
     world.host(3).crash("for good")
-    world.pass_ms(1000)
+    world.pass_ms(LATE_FLUSH_MS + 3000)  # The cluster is idle only once the late vote is recorded.
     writes = world.host(1).store.commits
     began_ms = world.host(1).local_ms()
     world.until(lambda: oldest_attestation_ms(world) > began_ms + INTERVAL_MS, within_ms=2 * INTERVAL_MS + 100)
