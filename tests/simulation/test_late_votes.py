@@ -20,7 +20,7 @@ SLOW = (VoterFunction(3, delay_ms=2_000),)
 
 FORGERIES = ("open", "unknown", "permit", "mixed", "height", "revision")
 
-ATTACKED = {
+ATTACKED: dict[str, tuple[dict[str, Any], list[str]]] = {
     "forged": (
         {"faulty": (Faulty(3, ("forge-late-votes",)),), "suspects": 8, "has_reviews": True, "fault_ms": 8_000},
         [f"attack: forge-late-votes: {variant}" for variant in FORGERIES],
@@ -36,9 +36,9 @@ ATTACKED = {
         },
         ["attack: forge-late-votes: no longer awaited"],
     ),
-    "forged on expired proposals": (
-        {"faulty": (Faulty(3, ("forge-late-votes",)),), "functions": (VoterFunction(2, "defers"), *SLOW)},
-        ["attack: forge-late-votes: expired", "policy: defers"],
+    "among expired proposals": (
+        {"faulty": (Faulty(3, LATE_ATTACKS[:2]),), "functions": (VoterFunction(2, "defers"), *SLOW)},
+        ["policy: defers", "late vote: of a Byzantine voter"],
     ),
     "repeated": (
         {"faulty": (Faulty(3, ("repeat-late-votes",)),)},

@@ -56,7 +56,6 @@ from replication.protocol.schema.records import (
     SignedBallot,
     SignedBatch,
     Suspect,
-    TallyCause,
     Timeout,
     Vote,
     has_type,
@@ -813,8 +812,6 @@ class _LateVoteAttack(Attack):
                 kind = "counted"
             elif known.action in ("permit", "governance"):
                 kind = known.action
-            elif known.cause != TallyCause.SETTLED:
-                kind = "expired"
             else:
                 kind = "awaited" if state.takes_late_vote(digest, self.host.voter) else "no longer awaited"
             targets[kind].append(digest)
@@ -842,7 +839,7 @@ class ForgeLateVotes(_LateVoteAttack):
         targets = self.targets()
         unknown = self.rng.randbytes(32).hex()
         forgeries = {"unknown": self.ballot(_late_vote(unknown))}
-        for kind in ("open", "protocol 2", "permit", "governance", "expired", "no longer awaited"):
+        for kind in ("open", "protocol 2", "permit", "governance", "no longer awaited"):
             if targets[kind]:
                 forgeries[kind] = self.ballot(_late_vote(self.rng.choice(targets[kind])))
         if targets["awaited"]:

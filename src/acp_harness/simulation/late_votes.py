@@ -27,7 +27,6 @@ from replication.protocol.schema.records import (
     Proposal,
     SignedBallot,
     Tally,
-    TallyCause,
     Vote,
 )
 
@@ -94,7 +93,7 @@ class VoteHistory:
             return "that follows the decision, but is no plain late vote"
         if voter in tally.votes or any(voter == other for _, other, _ in self._final[vote.proposal]):
             return "for the second time"
-        if tally.cause != TallyCause.SETTLED or self._actions[vote.proposal] in ("governance", "permit", "grant"):
+        if self._actions[vote.proposal] in ("governance", "permit", "grant"):
             return "although that proposal takes no late votes"
         if entry.time_ms > decided.time_ms + _WINDOW_MS:
             return f"{entry.time_ms - decided.time_ms} ms after the decision"
@@ -108,8 +107,8 @@ class LateVoteChecker:
 
     def __init__(self, world: Environment) -> None:
         self._world = world
-        self._sent: dict[tuple[str, str], Vote] = {}
-        """The first late vote that each correct voter has sent, by voter and digest of the proposal."""
+        self._sent: dict[tuple[str, str, str], Vote] = {}
+        """The first late vote that each correct voter has sent, by voter, digest of the proposal and disk."""
 
     def committed(self, block: Block, epoch: Epoch) -> None:
         """Check that nodes of an older release can read a block of an epoch with protocol 2."""
@@ -118,12 +117,13 @@ class LateVoteChecker:
 
     def sent(self, host: Host, message: Message) -> None:
         """Check the late votes of its own that a correct voter offers, or proposes as the coordinator."""
-        # A restored backup has lost votes that were durable. A wiped disk has too, but its voter rejoins first.
+        # A restored backup has lost votes that were durable. A wiped disk has too, but its voter rejoins first, and
+        # votes of different epochs do not conflict.
         if host.is_faulty or (host.was_restored and self._world.scenario.restores):
             return
         violate = self._world.engine.violate
         for vote in _own_late_votes(message, host.voter):
-            key = host.voter, vote.proposal
+            key = host.voter, vote.proposal, host.store.state.incarnations.get(host.voter, "")
             if key not in self._sent and not host.store.hard_state_with_prefix(f"vote {vote.proposal}"):
                 violate("signing", f"{host.endpoint} sent a late vote that is not on disk")
             if self._sent.setdefault(key, vote) != vote:

@@ -258,7 +258,11 @@ def import_function(entry: str, subject: str) -> Callable[[Any], object]:
     try:
         module = importlib.import_module(module_name)
     except BaseException as error:  # importing the operator's module can raise anything
-        advice = "Install the module on the node." if isinstance(error, ModuleNotFoundError) else "Correct the module."
+        advice = {
+            ModuleNotFoundError: "Install the module on the node.",
+            KeyError: "If that is an environment variable, set it and restart the node.",
+            FileNotFoundError: "A node runs a copy of the Python files, so give other files an absolute path.",
+        }.get(type(error), "Correct the module.")
         raise PolicyError(
             f"{subject} cannot be imported: {type(error).__name__}{own_location(error)}: {short_text(error)}. {advice}"
         ) from error

@@ -48,8 +48,9 @@ def _evaluation_of(result: object) -> Evaluation:
             return Evaluation(Answer.NONE)
         case str(value) if value in _ANSWERS:
             return Evaluation(Answer(value))
-        case [str(value), str(reason)] if value in _ANSWERS:
-            return Evaluation(Answer(value), truncate_text(mask_text(reason)))
+        case [str(value), reason] if value in _ANSWERS:
+            # A reason can come from the evidence, and a proposer must not turn a vote into a retry by spoiling it.
+            return Evaluation(Answer(value), truncate_text(mask_text(reason)) if isinstance(reason, str) else "")
     # The result can quote the evidence, so the summary, which the node logs, has only its type.
     advice = 'return "approve", "reject" or "abstain", a pair of that and a reason, or None'
     return failed_evaluation(

@@ -185,6 +185,19 @@ def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(tmp_pa
     assert evaluation.cpu_seconds < 0.05
 
 
+def test_policy_worker_that_cannot_import_again_keeps_the_error_text_out_of_the_summary(tmp_path: Path) -> None:
+    marker = tmp_path / "down"
+    code = f"import os\nif os.path.exists({str(marker)!r}):\n    raise OSError('a password')\n{CODE}"
+    with policy_evaluator(voter(tmp_path, text=code), Path()) as (evaluate, _):
+        marker.touch()
+        evaluate(incident(do="exit"))
+        evaluation = evaluate(incident(do="approve"))
+    [diagnostic] = evaluation.diagnostics
+    assert (evaluation.answer, evaluation.is_lost) == (Answer.ERROR, True)
+    assert "password" in diagnostic.message
+    assert "password" not in diagnostic.summary + evaluation.reason
+
+
 def test_policy_worker_with_timeout_while_waiting_charges_no_restart(tmp_path: Path) -> None:
     with policy_evaluator(voter(tmp_path, 1), Path()) as (evaluate, _):
         evaluation = evaluate(incident(do="hang"))

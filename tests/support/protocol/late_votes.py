@@ -75,9 +75,21 @@ def _too_old(builder: LedgerBuilder) -> Proposal:
     return proposal
 
 
-def _earlier_epoch(builder: LedgerBuilder) -> Proposal:
+def _earlier_rules(builder: LedgerBuilder) -> Proposal:
     proposal = settle(builder)
-    builder.block(builder.rejoin("m2"))
+    builder.change(UpdateRules(replace(builder.epoch.rules, allow_vote_change=True)))
+    return proposal
+
+
+def _rejoined(builder: LedgerBuilder) -> Proposal:
+    proposal = settle(builder)
+    builder.block(builder.rejoin("m1"))
+    return proposal
+
+
+def _closed_with_its_votes(builder: LedgerBuilder) -> Proposal:
+    proposal = builder.proposal()
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3"), builder.close(proposal))
     return proposal
 
 
@@ -97,16 +109,22 @@ REFUSED: dict[str, Callable[[LedgerBuilder], Proposal]] = {
     "unknown": lambda builder: builder.proposal(),
     "open": lambda builder: settle(builder, approve="m1 m2"),
     "already counted": lambda builder: settle(builder, approve="m2 m3 m4"),
-    "closed": _closed,
-    "expired": _expired,
     "too old": _too_old,
-    "earlier epoch": _earlier_epoch,
+    "earlier rules": _earlier_rules,
     "proven faulty": _proven_faulty,
     "governance": _governance,
     "permit": lambda builder: settle(builder, builder.pending_call(builder.request())),
     "grant": lambda builder: settle(builder, builder.grant()),
 }
 """Functions that return a proposal on which m4 cannot cast a late vote."""
+
+STILL_ACCEPTED: dict[str, Callable[[LedgerBuilder], Proposal]] = {
+    "closed": _closed,
+    "closed with its votes": _closed_with_its_votes,
+    "expired": _expired,
+    "before a rejoin": _rejoined,
+}
+"""Functions that return a proposal on which m1 might hope to keep out a late vote of m4."""
 
 
 def _decided_with_faulty_voter(builder: LedgerBuilder, proof: Equivocation) -> tuple[LedgerBuilder, bytes]:

@@ -16,6 +16,7 @@ from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.protocol.ledger.admission import read_command
+from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal, Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -164,12 +165,28 @@ def test_late_ballot_that_can_no_longer_be_committed_is_withdrawn_and_forgotten(
     for proposal in voted, unanswered:
         node.others_decide(proposal)
     assert node.late_votes()
-    assert node.block(after_ms=LATE_VOTE_MS + 1) if ending == "time" else node.block(node.ledger.rejoin("m1"))
+    if ending == "time":
+        assert node.block(after_ms=LATE_VOTE_MS + 1)
+    else:
+        node.ledger.change(UpdateRules(replace(node.ledger.epoch.rules, allow_vote_change=True)))
+        assert node.voter.committed(node.ledger.committed[-1].execution)
     assert not node.voter.awaits_policy(unanswered.digest)
     node.voter.purge()
     assert not node.voter.is_late(unanswered.digest)
     assert node.late_ballot() is None
     assert not any(node.voter.writes.values())
+
+
+def test_late_vote_is_signed_again_after_another_voter_has_rejoined() -> None:
+    node = Node()
+    proposal = node.opened()
+    node.answers(proposal)
+    node.others_decide(proposal)
+    sent = node.late_votes()
+    node.block(node.ledger.rejoin("m1"))
+    node.voter.begin_epoch()
+    ballot = node.late_ballot()
+    assert (ballot.votes, ballot.record.epoch) == (sent, 1)
 
 
 def test_late_vote_that_expired_on_an_idle_cluster_is_not_sent() -> None:

@@ -61,6 +61,7 @@ both_ways = pytest.mark.parametrize("vote", [vote_now, vote_later])
         *((word, word, "") for word in ("approve", "reject", "abstain", "none")),
         *(((word, "why"), word, "why") for word in ("approve", "reject", "abstain", "none")),
         (None, "none", ""),
+        *((("reject", spoiled), "reject", "") for spoiled in (None, 1, {"from": "the evidence"})),
         (VoteValue.REJECT, "reject", ""),
         (["approve", "from JSON"], "approve", "from JSON"),
         pytest.param(("approve", "é" * MAX_TEXT), "approve", "é" * MAX_TEXT, id="longest"),
@@ -89,7 +90,7 @@ class Unprintable:
     "result",
     [
         *("allow", "deny", "review", "invalid", "error", "Approve", "", b"approve", True, False, 1),
-        *(("allow", "why"), ("Approve", "why"), ("approve", 1), ("approve", None), (None, "why"), (["approve"], "x")),
+        *(("allow", "why"), ("Approve", "why"), (None, "why"), (["approve"], "x")),
         *([], ("approve",), ("approve", "why", "more"), {"vote": "approve"}, Unprintable()),
         *(PRIVATE, (PRIVATE, "why"), {"approve": PRIVATE}),
     ],

@@ -82,7 +82,7 @@ def _parse_policy_option(text: str) -> PolicySettings:
     if os.path.exists(text):  # noqa: PTH110  # `Path.exists` can raise.
         return PolicySettings(PolicyKind.FILE, text)
     if _FUNCTION.fullmatch(text):
-        raise ClusterPlanError(f"The policy {text!r:.200} is not a file. {REMOVED_KINDS}")
+        raise ClusterPlanError(f"The policy {text!r:.200} is not a file, such as my_voter.py. {REMOVED_KINDS}")
     raise ClusterPlanError(
         f"The policy {text!r:.200} does not exist. Specify a policy file, a directory of policy files, a Python file "
         "with a voter function, or manual."

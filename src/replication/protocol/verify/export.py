@@ -174,7 +174,7 @@ def _verify_one(
     _link(header, known, hashes)
     observe(header, ())
     for line in islice(lines, max(0, first.height - first.checkpoint)):
-        require_protocol(replay.epoch.rules.protocol_version)
+        replay.epoch_chain.require_supported(known)
         height = header.height + 1
         try:
             block = _read(line, ExportedBlock)

@@ -205,6 +205,12 @@ async def allowing(_: ToolCallInput) -> str:
     return "allow"
 
 
+async def forgetting_to_await(call: ToolCallInput) -> object:
+    task = asyncio.ensure_future(denying(call))
+    await asyncio.wait([task])
+    return task
+
+
 async def erasing(call: ToolCallInput) -> None:
     erase(call)
 
@@ -233,6 +239,7 @@ def policy_with(names: str, more: str = "") -> FilePolicy:
         ("failing", "", "error", "", 1),
         ("exiting", "", "error", "", 1),
         ("allowing", "", "error", "", 1),
+        ("forgetting_to_await", "", "error", "", 1),
         ("doubting failing passing", "", "error", "doubting doubting", 1),
         ("failing denying", "", "deny", "denying", 1),
         ("denying failing doubting", "", "deny", "denying", 0),

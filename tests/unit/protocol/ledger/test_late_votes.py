@@ -7,7 +7,15 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.protocol.late_votes import REFUSED, TEN_MINUTES_MS, late, late_ledger, proof_of, settle
+from tests.support.protocol.late_votes import (
+    REFUSED,
+    STILL_ACCEPTED,
+    TEN_MINUTES_MS,
+    late,
+    late_ledger,
+    proof_of,
+    settle,
+)
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
@@ -66,6 +74,11 @@ def test_late_vote_on_a_proposal_that_does_not_await_it_is_refused(builder: Ledg
     assert reasons(builder, late(builder, proposal, "approve")) == [Reason.PROPOSAL_NOT_OPEN]
 
 
+@pytest.mark.parametrize("case", STILL_ACCEPTED)
+def test_late_vote_cannot_be_kept_out_by_the_proposer(builder: LedgerBuilder, case: str) -> None:
+    assert reasons(builder, late(builder, STILL_ACCEPTED[case](builder))) == [""]
+
+
 def test_late_ballot_with_a_refused_vote_still_records_the_others(builder: LedgerBuilder) -> None:
     proposals = settle(builder, approve="m1 m2"), settle(builder)
     ballot = builder.ballot("m4", *(Vote(proposal.digest, "approve", late=True) for proposal in proposals))
@@ -120,6 +133,17 @@ def test_late_vote_needs_room_for_the_whole_ballot_at_its_payer(builder: LedgerB
     assert (refused.outcome.reason, accepted) == (Reason.AUDIT_LOG_QUOTA_EXCEEDED, TAKES_EFFECT)
     quotas.charge(state, payer, 1)
     assert check_ballot(state, alone) != [TAKES_EFFECT]
+
+
+def test_flood_of_proposals_displaces_only_the_decisions_of_its_own_proposer(
+    builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply, "MAX_LATE_POLLS", 4)
+    victim = settle(builder, builder.proposal(by="m2"))
+    for number in range(10):
+        settle(builder, builder.proposal(requested_by=f"client-{number}"))
+        assert len(builder.store.state.late_polls) <= 4
+    assert reasons(builder, late(builder, victim)) == [""]
 
 
 def test_table_of_decisions_drops_its_older_half_when_full_and_empties_in_time(

@@ -163,6 +163,17 @@ def test_activation_that_retired_keys_have_signed_is_invalid_for_a_verifier_that
         Installer(store, known, store.head()[0]).add(state_lines(forged.store, forged.store.base.height))
 
 
+def test_activation_that_a_retired_key_has_signed_before_the_known_end_of_its_epoch_is_invalid() -> None:
+    genuine, forged = late_ledger(version=PROTOCOL_VERSION), late_ledger(version=PROTOCOL_VERSION)
+    for _ in range(5):
+        genuine.decide()
+    genuine.change(Remove("m4"))
+    activate_next_version(forged)
+    forged.block()
+    with pytest.raises(VerificationError):
+        verify_export(forged.export(), forged.genesis, chain_of(genuine))
+
+
 @pytest.mark.parametrize(
     ("version", "unreadable", "failed"),
     [(NEXT_VERSION, UpgradeNeededError, UpgradeNeededError), (PROTOCOL_VERSION, GenesisError, VerificationError)],
