@@ -113,8 +113,8 @@ class Workload:
     `load_config` loads a client's configuration from the client's own directory, given the client's name.
 
     With `has_function`, one more client makes *samples*: proposals that are left to the supplied voter function, and
-    whose decision nobody awaits. The function may block or crash the policy's process, so the other proposals also get
-    approvals from clients.
+    whose decision the run does not await. The function may block or crash the policy's process, so the other
+    proposals also get approvals from clients.
     """
 
     def __init__(

@@ -378,7 +378,7 @@ class Host:
         return core.due_ms(self.local_ms())
 
     def _ask_policy(self, proposal: Proposal) -> None:
-        """Start an evaluation, and check that nobody gets a second chance after an answer."""
+        """Start an evaluation, and check that the policy is not asked again after an answer."""
         if proposal.digest in self._final_answers and not self.is_faulty:
             self.engine.violate("policy", f"{self.endpoint} asked again about {proposal.request_id} after an answer")
         delay_us = self.rng.randrange(self.policy_us)
