@@ -110,6 +110,13 @@ def test_proposal_decided_before_its_agenda_was_seen_is_evaluated_if_late_votes_
     assert len(node.late_votes()) == is_asked
 
 
+def test_proposal_that_is_closed_in_its_own_block_is_not_evaluated() -> None:
+    node = Node()
+    proposal = node.ledger.proposal()
+    node.block(node.ledger.batch(proposal), *node.ledger.votes(proposal, "m1"), node.ledger.close(proposal))
+    assert node.asked() == []
+
+
 def test_late_vote_after_restart_is_the_same_vote() -> None:
     """Another vote in the same slot would prove this voter faulty."""
     node = Node()

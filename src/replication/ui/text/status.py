@@ -119,9 +119,7 @@ def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
     if not proposal.decided:
         return label("pending")
     is_recent = proposal.action not in (GOVERNANCE, PERMIT, GRANT) and now_ms < proposal.decided_ms + 60_000
-    return (
-        "No vote yet" if is_recent and proposal.tally and proposal.tally.cause == TallyCause.SETTLED else "Did not vote"
-    )
+    return "No vote yet" if is_recent else "Did not vote"
 
 
 def describe_awaited_approvals(

@@ -138,11 +138,11 @@ def test_late_vote_needs_room_for_the_whole_ballot_at_its_payer(builder: LedgerB
 def test_flood_of_proposals_displaces_only_the_decisions_of_its_own_proposer(
     builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(apply, "MAX_LATE_POLLS", 4)
-    victim = settle(builder, builder.proposal(by="m2"))
+    monkeypatch.setattr(apply, "MAX_LATE_POLLS", 5)
+    victim, _ = (settle(builder, builder.proposal(by="m2")) for _ in range(2))
     for number in range(10):
-        settle(builder, builder.proposal(requested_by=f"client-{number}"))
-        assert len(builder.store.state.late_polls) <= 4
+        settle(builder, builder.proposal(requested_by=f"client-{number}", reserve=bool(number % 2)))
+        assert len(builder.store.state.late_polls) <= 5
     assert reasons(builder, late(builder, victim)) == [""]
 
 
