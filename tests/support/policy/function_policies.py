@@ -6,7 +6,7 @@ from pathlib import Path
 
 from replication.policy.settings import PolicyKind, PolicySettings
 
-NO_BUILT_IN_CHECKS = '[tools."*"]\nskip = ["origin", "secrets", "paths", "commands", "sql"]\nopaque = ["*"]\n'
+NO_BUILT_IN_CHECKS = '[tools."*"]\nskip = ["origin", "secrets", "paths", "commands", "sql"]\n'
 
 
 def function_policy(

@@ -86,7 +86,9 @@ def try_update_rules(builder: LedgerBuilder, rules: object) -> bool:
 
 
 @pytest.mark.slow
-def test_accepted_voting_rules_can_always_be_changed_again() -> None:
+def test_accepted_voting_rules_can_always_be_changed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The extreme values include protocol versions at which the verifier would stop and ask for an upgrade.
+    monkeypatch.setattr("replication.protocol.verify.epochs.PROTOCOL_VERSION", 65_535)
     builder = LedgerBuilder()
     accepted = 0
     other = json.loads(encode(ClusterRules(max_active_proposals=77)))
