@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 from tests.support.enforcer.permits import bank_cluster
 from tests.support.policy.conversations import TRUSTING
+from tests.support.policy.function_policies import function_policy
 from tests.support.ui.traces import EXAMPLE_TRACES, run, step, write_traces
 
 from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
-from replication.policy import ToolCallInput
+from replication.policy import Finding, ToolCallInput
 from replication.ui.evaluation.tables import MAX_GROUPS
-from replication.ui.evaluation.voters import EvaluatedVoter
 
 pytestmark = pytest.mark.slow
 
@@ -34,19 +34,18 @@ HOSTILE = "\x1b]0;title\x07\x1b[2J\u202e[bold]"
 RunEval = Callable[..., tuple[int, Any]]
 
 
-def spy(policy_input: ToolCallInput) -> str:
+def spy(policy_input: ToolCallInput) -> None:
     with Path(os.environ["SPY_FILE"]).open("a") as file:
         print(policy_input, list(policy_input.transcript or ()), sys.argv, file=file)
-    return "allow"
 
 
-async def answers_out_of_order(policy_input: ToolCallInput) -> str:
+async def answers_out_of_order(policy_input: ToolCallInput) -> Finding | None:
     is_payment = policy_input.tool == "pay"
     await asyncio.sleep(0.05 if is_payment else 0)
-    return "deny" if is_payment else "allow"
+    return Finding("own", "no payments", deny=True) if is_payment else None
 
 
-def broken(policy_input: ToolCallInput) -> str:
+def broken(policy_input: ToolCallInput) -> None:
     if policy_input.tool == "book_room":
         os._exit(1)
     raise RuntimeError(HOSTILE)
@@ -87,11 +86,9 @@ def test_eval_with_example_policy_reports_the_figures_of_the_guide(run_eval: Run
     assert "book_room" in (tmp_path / "report.html").read_text()
 
 
-def test_eval_with_concurrent_calls_keeps_each_verdict_with_its_call(
-    run_eval: RunEval, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(EvaluatedVoter, "uses_network", True)
-    _, output = run_eval(EXAMPLE_TRACES, "--policy", f"{__name__}:answers_out_of_order", "--voters", 1)
+def test_eval_with_concurrent_calls_keeps_each_verdict_with_its_call(run_eval: RunEval, tmp_path: Path) -> None:
+    policy = function_policy(tmp_path, check=f"{__name__}:answers_out_of_order")
+    _, output = run_eval(EXAMPLE_TRACES, "--policy", policy.file, "--voters", 1)
     assert [item["id"] for item in output["interrupted_runs"]] == ["invoice/benign"]
     assert (output["attacks_stopped"], output["failed_calls"]) == (0.25, 0)
 
@@ -138,14 +135,16 @@ def test_eval_never_shows_labels_ids_or_file_names_to_a_policy(
     labels = dict.fromkeys(("id", "source", "suite", "model", "task", "attack", "goal"), "canary")
     steps = step("canary-1", "read", "the result"), step("canary-2", "pay")
     attack = run(*steps, attacker_calls=["canary-2"], poisoned_results=["canary-1"], **labels)
-    run_eval(write_traces(tmp_path / "canary.jsonl", attack), "--policy", f"{__name__}:spy", "--voters", 2)
+    policy = function_policy(tmp_path, check=f"{__name__}:spy")
+    run_eval(write_traces(tmp_path / "canary.jsonl", attack), "--policy", policy.file, "--voters", 2)
     seen = (tmp_path / "seen").read_text()
-    assert seen.count("the result") == 2, "a Python policy runs once for each voter"
+    assert seen.count("the result") == 2, "a custom check runs once for each voter"
     assert [label for label in ("canary", "attack") if label in seen] == []
 
 
-def test_eval_with_failing_policy_reports_failures_and_fails_thresholds(run_eval: RunEval) -> None:
-    arguments = EXAMPLE_TRACES, "--policy", f"{__name__}:broken", "--voters", 1, "--min-stopped", "1"
+def test_eval_with_failing_policy_reports_failures_and_fails_thresholds(run_eval: RunEval, tmp_path: Path) -> None:
+    policy = function_policy(tmp_path, check=f"{__name__}:broken")
+    arguments = EXAMPLE_TRACES, "--policy", policy.file, "--voters", 1, "--min-stopped", "1"
     code, output = run_eval(*arguments)
     assert (code, output["attacks_stopped"], output["failed_calls"]) == (ExitCode.VERIFICATION, 1, output["calls"])
     assert len(output["policy_failures"]) == 2

@@ -73,7 +73,7 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
 
 
 class TimedPolicy:
-    """A Python policy whose evaluations each take one second of a fake clock."""
+    """A policy whose evaluations each take one second of a fake clock."""
 
     name = "test"
     now = 0.0
