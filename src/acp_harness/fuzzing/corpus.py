@@ -20,6 +20,7 @@ from acp_harness.simulation.scenario import EpochChange, Faulty, NetworkFaults, 
 from acp_harness.simulation.signatures import FastKey, fast_signatures
 from acp_harness.simulation.world import World
 from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.storage.proofs import decision_certificate, export_lines
 from replication.protocol.ordering.messages import Message
@@ -51,6 +52,7 @@ RULES: Final = ClusterRules(
         requires={"human": 1},
         actions={"wipe": ActionRules(Fraction(3, 4), {"human": 2}, True, window_ms=60_000, expiry_ms=90_000)},
     ),
+    protocol_version=PROTOCOL_VERSION,
 )
 """Voting rules in which every approval setting has a value."""
 
