@@ -9,6 +9,7 @@ import logging
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -150,8 +151,11 @@ def test_tls_server_survives_an_exception_at_any_stage_of_a_connection(
 
     with monkeypatch.context() as patch:
         patch.setattr(owner, method, fail)
-        abandon_connection(tls_server, HELLO % b"")
-        assert has_failed.wait(WAIT_SECONDS)
+        # On a busy machine, the short timeout can end a connection before it reaches the stage, so try further ones.
+        deadline = time.monotonic() + WAIT_SECONDS
+        while not has_failed.is_set():
+            assert time.monotonic() < deadline, "no connection reached the stage"
+            abandon_connection(tls_server, HELLO % b"")
     with connect_tls(tls_server) as other:
         assert is_open(other, b"anna")
 
