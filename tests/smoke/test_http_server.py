@@ -156,6 +156,7 @@ def test_tls_server_survives_an_exception_at_any_stage_of_a_connection(
         while not has_failed.is_set():
             assert time.monotonic() < deadline, "no connection reached the stage"
             abandon_connection(tls_server, HELLO % b"")
+    monkeypatch.setattr(listening, "REQUEST_SECONDS", WAIT_SECONDS)  # The next client must not race the short timeout.
     with connect_tls(tls_server) as other:
         assert is_open(other, b"anna")
 
