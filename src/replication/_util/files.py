@@ -21,7 +21,6 @@ import pwd
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -203,7 +202,7 @@ def require_safe_parents(path: Path) -> None:
 
 def _require_safe_steps(path: Path) -> Path:
     """Check each step on the way to `path`, and return the path at which the steps end."""
-    *parents, target = islice(_resolve_steps(path), _MAX_PATH_STEPS)  # Links can form a loop.
+    *parents, target = resolve_steps(path)
     for part in parents:
         status = part.lstat()
         if _is_host_file(part, status):
@@ -220,11 +219,13 @@ def _require_safe_steps(path: Path) -> Path:
     return target
 
 
-def _resolve_steps(path: Path) -> Iterator[Path]:
+def resolve_steps(path: Path) -> Iterator[Path]:
     """Yield each directory and symbolic link that is visited while resolving `path`, from the root to the target."""
     current = Path("/")
     remaining = [*reversed(path.absolute().parts)]
-    while remaining:
+    for _ in range(_MAX_PATH_STEPS):  # Links can form a loop.
+        if not remaining:
+            return
         current = current.parent if remaining[-1] == ".." else current / remaining[-1]
         remaining.pop()
         yield current

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import pwd
+import re
 import resource
+import sys
+import termios
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
 
 from replication.errors import OperatorError
 
+_KEPT_VARIABLE: Final = re.compile(
+    r"(?:ACP|GRPC|LC|SSL_CERT)_(?!.*TOKEN).*|(?i:(?:https?|no)_proxy)|COLORTERM|COLUMNS|LANG|NO_COLOR|PATH|TERM|TZ"
+)
+"""The environment variables that survive a change of user. Root's other variables may hold secrets."""
 
-def become(user: str) -> None:
-    """Change the user of this process from root to the system user `user`, permanently.
 
-    Linux does not let that user trace a process that has changed its user ID. The process may therefore keep root's
-    terminal, as long as it does not execute another program.
+def become(user: str, directory: Path = Path("/")) -> None:
+    """Change the user of this process from root to the system user `user`, permanently, and enter `directory`.
+
+    Linux does not let that user trace a process that has changed its user ID, so this process can keep using root's
+    terminal. A program that it executes, such as a policy's worker, has no such protection, and therefore inherits
+    neither the terminal nor root's environment.
 
     Raises:
         OperatorError: The user does not exist.
@@ -24,9 +37,26 @@ def become(user: str) -> None:
         raise OperatorError(f"The user {user} does not exist. Run deploy/systemd/install.sh again.") from None
     # Disable core dumps. The new user could cause one with SIGABRT, and read what this process loaded as root.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    os.chdir("/")
+    _hide_terminal()
+    os.chdir(directory)
     os.umask(0o077)
     os.setgroups([])
     os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
     os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
-    os.environ.update(HOME=account.pw_dir, USER=user, LOGNAME=user)
+    kept = {name: value for name, value in os.environ.items() if _KEPT_VARIABLE.fullmatch(name)}
+    os.environ.clear()
+    os.environ.update(kept, HOME=account.pw_dir, USER=user, LOGNAME=user)
+
+
+def _hide_terminal() -> None:
+    """Keep the terminal from the programs that this process executes, which could type into it or read from it."""
+    # Giving up the controlling terminal closes the way through /dev/tty. The process stays in its process group, so it
+    # still gets Ctrl-C. A session leader would hang up the terminal instead, and must fork before it runs a program.
+    if os.getsid(0) != os.getpid():
+        with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:  # There may be no terminal.
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)
+    os.set_inheritable(0, False)
+    os.set_inheritable(1, False)
+    # Programs need a descriptor 2, so they get /dev/null, and this process continues on a private copy.
+    sys.stderr = os.fdopen(os.dup(2), "w", buffering=1, encoding=sys.stderr.encoding, errors="backslashreplace")
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)

@@ -1,4 +1,4 @@
-"""The readiness notification of systemd's `Type=notify` units, as specified in sd_notify(3)."""
+"""The places that mark a host with the systemd units, and the readiness notification of sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,14 @@ import asyncio
 import os
 import socket
 from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+STATE_DIR: Final = Path("/var/lib")
+"""The parent of the services' state directories, each of which has the name of its user."""
+
+TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
+"""A file that exists only on a host that `deploy/systemd/install.sh` has prepared."""
 
 
 def notify_ready() -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.files import atomic_write, read_if_present, read_protected
+from replication._util.host.systemd import STATE_DIR, TMPFILES
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.admin.errors import ServiceError
@@ -29,9 +30,7 @@ from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.protocol.crypto.roles import Role
 
 CONFIG_DIR: Final = Path("/etc/acp")
-STATE_DIR: Final = Path("/var/lib")
 UNIT_DIR: Final = Path("/etc/systemd/system")
-TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
 LOAD_POLICY: Final = ("/opt/acp/bin/python", "-I", "/opt/acp/load_policy.py")
 CA_DIR: Final = STATE_DIR / "acp-ca"
 SETTINGS_FILE: Final = "settings.toml"
@@ -103,10 +102,14 @@ def select_service(role: Role, name: str, viewer: str | None) -> Service:
     return Service("acp-executor", f"acp-executor@{name}.service", directory, "service execute", options_file)
 
 
-def own_node() -> Service | None:
-    """Return this host's node, or None unless `acp join` has set up exactly one."""
-    names = [file.parent.name for file in CONFIG_DIR.glob(f"*/{SETTINGS_FILE}")]
-    return select_service(Role.NODE, names[0], None) if len(names) == 1 else None
+def enabled_services(user: str) -> list[Service]:
+    """Return the services that start at boot as a system user. Only root can add one."""
+    enabled = UNIT_DIR / "multi-user.target.wants"
+    services = [SIDECAR, *VIEWERS.values()]
+    for role in (Role.NODE, Role.EXECUTOR):
+        units = sorted(enabled.glob(f"acp-{role.value}@*.service"))
+        services += [select_service(role, unit.stem.partition("@")[2], None) for unit in units]
+    return [service for service in services if service.user == user and (enabled / service.unit).is_symlink()]
 
 
 def require_installed(option: str) -> None:

@@ -15,6 +15,7 @@ import typer
 from replication._util.plural import pluralize
 from replication.api.client import Client
 from replication.api.messages import ProposalInfo
+from replication.cli.common.host_service import NODE_USER, switch_to_service
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
 from replication.cli.common.output import CommandResult, table
@@ -111,6 +112,7 @@ def run_policy_test(
     # A node directory from the environment must not replace the policy in PATH.
     node_dir = options.node_dir if policy is None and (entered.pop("node_dir", None) or path is None) else None
     if not (path or policy or node_dir):
+        switch_to_service(NODE_USER)
         raise CallerError("No policy was specified. Pass a policy file, --policy PATH or --node-dir DIR.")
     if not from_cluster:
         reject_options("only --from-cluster contacts the cluster", last=last, **entered)

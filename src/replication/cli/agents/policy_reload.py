@@ -48,14 +48,14 @@ def reload(
     cluster directory. The command copies the files and their Python modules to every node, or only to --node. To switch
     to another policy, specify --policy or --approvers. The cluster keeps that choice.
 
-    With --node-dir, or for a node on another host, the node reads its own files. A node accepts the command only
+    With sudo or --node-dir, or for a node on another host, the node reads its own files. It accepts the command only
     through its local socket or from a key that it pins. --timeout does not limit the time that a policy takes to load.
 
     Examples:
         acp policy reload --dir cluster
         acp policy reload --policy policy.toml
         acp policy reload --dir cluster --policy my_voter.py --node node-1
-        acp policy reload --node-dir /var/lib/acp/node-1
+        sudo acp policy reload
     """
     change = PolicyChange(policy, approvers)
     node_dirs = _selected_node_dirs(options)

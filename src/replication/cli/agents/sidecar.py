@@ -22,10 +22,12 @@ from replication._util.shell import shell_quote
 from replication._util.tasks import run_together
 from replication.cli.agents.gate import GateDirectoryOption, open_gate
 from replication.cli.agents.status_list import MetricsOption, ObjectionMetrics, serve_metrics
+from replication.cli.common.host_service import SIDECAR_USER, switch_to_owner, switch_to_service
 from replication.cli.common.options import (
     DirectoryOption,
     EpochOption,
     GenesisOption,
+    discover_directory,
     parse_agent_name,
     require_directory,
     stored_agent_name,
@@ -259,11 +261,15 @@ def token(
     only its digest. Changes take effect without a restart. Without a name, the command lists the callers.
 
     Examples:
+        sudo acp sidecar token agent-7
         acp sidecar token agent-7 --dir cluster
         acp sidecar token traefik --gateway --dir cluster
         acp sidecar token agent-7 --revoke --dir cluster
     """
+    if (directory := directory or discover_directory()) is None:
+        switch_to_service(SIDECAR_USER)
     directory = require_directory(directory)
+    switch_to_owner(directory)
     tokens = TokenStore(directory)
     if not name and (gateway or revoke):
         raise CallerError("--gateway and --revoke need a name. Specify the agent's name or the gateway's label.")

@@ -32,7 +32,7 @@ def stream(
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep streaming new events, and wait out cluster outages.")
     ] = False,
-    output: Annotated[
+    events_file: Annotated[
         Path | None, typer.Option("--output", "-o", help="File to append the events to. Default: stdout.")
     ] = None,
     cursor: Annotated[
@@ -55,14 +55,14 @@ def stream(
         raise CallerError(f"--node {options.node} has no effect, because events need several voters. Omit --node.")
     if cursor is not None and cursor_file is not None:
         raise CallerError("Specify either --cursor or --cursor-file, not both.")
-    if output is not None and cursor_file is not None and output.resolve() == cursor_file.resolve():
-        raise CallerError(f"--output and --cursor-file are both {output}. Specify two different files.")
-    for path in filter(None, (output, cursor_file)):
+    if events_file is not None and cursor_file is not None and events_file.resolve() == cursor_file.resolve():
+        raise CallerError(f"--output and --cursor-file are both {events_file}. Specify two different files.")
+    for path in filter(None, (events_file, cursor_file)):
         if path.exists() and not path.is_file():
             raise CallerError(f"{path} is not a regular file. Specify a file, or omit --output to write to stdout.")
     config, _ = options.cluster_config()
     genesis = genesis_of(config)
-    sink = _Sink(genesis, _load_cursor(genesis.cluster, cursor, cursor_file), output, cursor_file)
+    sink = _Sink(genesis, _load_cursor(genesis.cluster, cursor, cursor_file), events_file, cursor_file)
     sink.save_cursor()  # A file that is not writable must fail before the first event.
 
     async def copy_events() -> None:

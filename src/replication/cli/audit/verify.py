@@ -14,6 +14,7 @@ from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines
+from replication.cli.common.host_service import USERS, switch_to_service
 from replication.cli.common.options import (
     DirectoryOption,
     GenesisOption,
@@ -78,10 +79,12 @@ def verify(
         acp verify decision.json --genesis genesis.json
         acp verify audit.jsonl --dir cluster --epochs cluster/gate
         acp verify /mnt/archives audit.jsonl --genesis genesis.json
-        acp verify --node-dir /var/lib/acp/node-1
+        sudo acp verify
     """
     default = os.environ.get("ACP_NODE_DIR")
     directory = node_dir or directory or (Path(default) if default else None)
+    if genesis is None and directory is None:
+        switch_to_service(*USERS)
     trusted = load_trusted_genesis(genesis, directory)
     known_epochs = EpochChain(trusted) if epochs is None else load_epochs(epochs, trusted)
     files = files or []

@@ -11,7 +11,6 @@ import getpass
 import os
 import resource
 import shlex
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -44,8 +43,8 @@ from replication.admin.issuer.joining import POLL_SECONDS, UNFINISHED_FILE, Join
 from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, Token
 from replication.cli.common.main import ExitCode, application, exit_code, format_error
 from replication.cli.common.output import CommandResult, note, plain_string
-from replication.cli.common.signals import handling
-from replication.errors import CallerError, OperatorError
+from replication.cli.common.signals import exit_code_of, forwarding_signals
+from replication.errors import CallerError
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.genesis import Genesis, parse_genesis
@@ -350,16 +349,10 @@ def run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> _
         finally:
             os._exit(code)  # The child must never run the rest of root's command.
     os.close(writer)
-    # The terminal sends Ctrl-C to both processes, so the parent only has to wait for the child.
-    with (
-        handling([signal.SIGINT], signal.SIG_IGN),
-        handling([signal.SIGTERM, signal.SIGHUP], lambda *_: os.kill(child, signal.SIGTERM)),
-    ):
+    with forwarding_signals(child):
         with os.fdopen(reader, "rb") as pipe:
             raw = pipe.read(MAX_RESULT_BYTES)
-        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    if status < 0:
-        raise OperatorError(f"The process of {user or 'root'} was killed by signal {-status}. Repeat the command.")
+        status = exit_code_of(child, user or "root")
     if status:
         raise typer.Exit(status)
     return msgspec.json.decode(raw, type=result_type)

@@ -27,6 +27,14 @@ import typer
 
 from agent_consensus.formats.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
+from replication.cli.common.host_service import (
+    NODE_USER,
+    SIGNING_USERS,
+    USERS,
+    RunAsService,
+    switch_to_owner,
+    switch_to_service,
+)
 from replication.cli.common.output import is_interactive, note, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
 
@@ -144,7 +152,7 @@ def proposal_ids(ctx: typer.Context) -> list[str]:
         return _printable_sorted(
             open_ids or [format_proposal_id(count - past) for past in range(min(count, MAX_RECENT_PROPOSALS))]
         )
-    except (ReplicationError, OSError):
+    except (ReplicationError, OSError, RunAsService):
         return []
 
 
@@ -213,7 +221,8 @@ class ConnectionOptions:
     directory: Annotated[Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR.")] = None
     node_dir: Annotated[
         Path | None,
-        "Node directory, whose local socket is used, or executor directory. Default: $ACP_NODE_DIR.",
+        "Node directory, whose local socket is used, or executor directory. Default: $ACP_NODE_DIR, or with sudo this "
+        "host's service.",
     ] = None
     role: Annotated[
         Literal["viewer", "operator", "admin", "executor"] | None,
@@ -290,6 +299,8 @@ class ConnectionOptions:
             reject_options(f"the credentials come from {self.node_dir}", role=self.role)
             return _node_dir_config(self.node_dir, self.endpoint or [])
         if self.directory is None:
+            if self.role is None:  # A service's directory has only one role.
+                switch_to_service(*USERS)
             advice = suggest_directory() or (
                 " Specify a cluster directory (--dir DIR, or export ACP_DIR=DIR), or a node directory on this host "
                 "(--node-dir DIR). For the cluster of acp dev, run the command in its project directory."
@@ -383,6 +394,20 @@ def require_directory(directory: Path | None) -> Path:
     return directory
 
 
+def require_node_dir(node_dir: Path | None) -> Path:
+    """Return the value of --node-dir. Without it, root's command starts again as the node of an installed host.
+
+    Raises:
+        CallerError: No directory was specified or found.
+    """
+    if node_dir is None:
+        switch_to_service(NODE_USER)
+        raise CallerError(
+            "No node is specified. Specify its directory with --node-dir DIR, or export ACP_NODE_DIR=DIR."
+        )
+    return node_dir
+
+
 def suggest_directory() -> str:
     """Return a sentence for an error message that names the clusters of the working directory, or an empty string.
 
@@ -458,7 +483,7 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
 
     A first parameter named `options` or `client` is replaced by the connection options. If the function returns a
     `CommandResult`, the wrapper adds --json and prints the result. A function that prints while it runs declares
-    `as_json` itself.
+    `as_json` itself. If root's command needs a service of an installed host, it starts again as that service's user.
     """
     signature = inspect.signature(function, eval_str=True)
     declared = list(signature.parameters.values())
@@ -482,11 +507,23 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
         for value in values.values():
             if isinstance(value, Path) and str(value).startswith("--"):  # for example, `--html --help`
                 raise CallerError(f"Expected a file name but got the option {value}. Specify a file name before it.")
+        try:
+            return call(as_json, **values)
+        except RunAsService as service:
+            from replication.cli.common.service_user import continue_as
+
+            if not (values.get("directory") or values.get("node_dir")):
+                values["node_dir" if service.user in SIGNING_USERS else "directory"] = service.directory
+            return continue_as(service.user, values, functools.partial(call, as_json))
+
+    def call(as_json: bool, /, **values: Any) -> int:
         values |= {"as_json": as_json} if has_json else {}
-        connection = {item.name: values.pop(item.name) for item in shared}
+        options = ConnectionOptions(**{item.name: values.pop(item.name) for item in shared})
+        options = options.with_defaults() if shared else options
+        if selected := options.node_dir or options.directory or values.get("node_dir"):
+            switch_to_owner(selected)
         if not shared:
             return print_results(function(**values), as_json=as_json)
-        options = ConnectionOptions(**connection).with_defaults()
         with options.open() if first == "client" else nullcontext(options) as first_argument:
             return print_results(function(first_argument, **values), as_json=as_json)
 

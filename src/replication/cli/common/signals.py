@@ -7,6 +7,7 @@ or aborts the process. While nodes are starting or stopping, it leaves some of t
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -15,6 +16,7 @@ from typing import Any, Self, TypeVar
 
 from replication._util.tasks import cancel_all
 from replication.cli.common.output import note
+from replication.errors import OperatorError
 
 T = TypeVar("T")
 
@@ -34,6 +36,24 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., object] |
     finally:
         for number, restored in previous.items():
             signal.signal(number, restored)
+
+
+@contextmanager
+def forwarding_signals(child: int) -> Iterator[None]:
+    """Leave the stop signals to a child process. The terminal sends Ctrl-C to the child too, so that one is ignored."""
+    with (
+        handling([signal.SIGINT], signal.SIG_IGN),
+        handling(set(_stop_signals()) - {signal.SIGINT}, lambda *_: os.kill(child, signal.SIGTERM)),
+    ):
+        yield
+
+
+def exit_code_of(child: int, user: str) -> int:
+    """Wait for a child process that runs as `user`, and return its exit code. Raise `OperatorError` if it is killed."""
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if status < 0:
+        raise OperatorError(f"The process of {user} was killed by signal {-status}. Repeat the command.")
+    return status
 
 
 @contextmanager

@@ -15,8 +15,10 @@ from rich.text import Text
 
 from replication._util.codec import decode, encode
 from replication._util.files import read_if_present
+from replication._util.host.systemd import TMPFILES
 from replication._util.shell import shell_quote
 from replication.admin.hosts import host_services
+from replication.cli.common.host_service import NODE_USER
 from replication.cli.common.installed_host import run_as
 from replication.cli.common.options import ConnectionOptions, DirectoryOption, suggest_directory
 from replication.cli.common.output import CommandResult, confirm
@@ -47,7 +49,7 @@ def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[Co
     """
     service = host_services.VIEWERS["console"]
     if directory is None:  # No directory is discovered, because it selects the origin to which the phone connects.
-        if not host_services.TMPFILES.exists():
+        if not TMPFILES.exists():
             raise CallerError(f"No directory was specified. Use the --dir of the shared console.{suggest_directory()}")
         host_services.require_installed("--dir")
     console = ConsoleDirectory((directory or service.directory) / DIRECTORY)
@@ -64,7 +66,8 @@ def invite(name: NameArgument, directory: DirectoryOption = None) -> Iterator[Co
     file = console.device_request_file(name)
     if (device.record.approver, device.record.origin) != (name, origin):
         raise OperatorError(f"{file} does not match the invitation. The console may be compromised, so check its host.")
-    node = None if directory else host_services.own_node()
+    nodes = [] if directory else host_services.enabled_services(NODE_USER)
+    node = nodes[0] if len(nodes) == 1 else None
     messages = (
         f"Device {device.record.label} has the fingerprint {fingerprint(device.key)}. Check that {name} sees the same "
         "fingerprint.",
@@ -123,8 +126,11 @@ def _enroll(node_dir: Path, device: DeviceSigned[Device]) -> list[str]:
     with ConnectionOptions(node_dir=node_dir).open() as client:
         proposal = client.propose(GOVERNANCE, change.approver, json.loads(encode(change)), expiry_ms=0)
         if warnings := check_change(client, proposal)[1]:
-            command = f"acp vote {proposal.id} approve --node-dir {shell_quote(node_dir)}"
-            return [proposal.id, *warnings, f"No vote was cast. To vote anyway, run as the node's user: {command}"]
+            return [
+                proposal.id,
+                *warnings,
+                f"No vote was cast. To vote anyway, run: sudo acp vote {proposal.id} approve",
+            ]
         if not any(APPROVER + change.approver in group for group in client.epoch().rules.approval.groups.values()):
             warnings.append(
                 f"Warning: {change.approver} is in no group, so their votes do not count. Add the name with acp admin "

@@ -22,21 +22,26 @@ from replication.admin.hosts.backup_schedule import BackupSeries
 from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import reject_options
+from replication.cli.common.options import reject_options, require_node_dir
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 
-NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
+NodeDirOption = Annotated[
+    Path | None,
+    typer.Option(envvar="ACP_NODE_DIR", help="Node directory. Default with sudo: that of this host's node."),
+]
 PassphraseOption = Annotated[
     Path | None,
     (f"Private file that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). Default: prompt."),
 ]
 
 
-def run(node_dir: NodeDirOption) -> None:
+def run(
+    node_dir: Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")],
+) -> None:
     """Run a node in the foreground.
 
     On SIGTERM or Ctrl-C, the node answers the permit requests that it has received, for at most 3 seconds, and exits.
@@ -56,7 +61,7 @@ def run(node_dir: NodeDirOption) -> None:
 
 
 def health(
-    node_dir: NodeDirOption,
+    node_dir: NodeDirOption = None,
     service: Annotated[
         Literal["live", "ready"],
         "Check to run: live (the process responds) or ready (a rolling update may stop the next voter).",
@@ -73,6 +78,7 @@ def health(
         acp node health --node-dir cluster/node-1
         acp node health --node-dir cluster/node-1 --service ready
     """
+    node_dir = require_node_dir(node_dir)
     status = check_health(check_access(node_dir), service, timeout)
     document = {"node_dir": node_dir, "service": service, "status": status}
     code = ExitCode.OK if status == "SERVING" else ExitCode.UNAVAILABLE
@@ -80,10 +86,10 @@ def health(
 
 
 def backup(
-    file: Annotated[
+    path: Annotated[
         Path, typer.Argument(metavar="PATH", help="Backup file to create, or with --keep the directory of the backups.")
     ],
-    node_dir: NodeDirOption,
+    node_dir: NodeDirOption = None,
     data_only: Annotated[bool, "Back up only the audit log. Such a backup cannot replace a lost host."] = False,
     keys_only: Annotated[
         bool, "Back up only the keys and configuration. A restored node fetches the audit log from its peers."
@@ -115,6 +121,7 @@ def backup(
         acp node backup node-1.backup --node-dir cluster/node-1 --data-only
         acp node backup backups --node-dir cluster/node-1 --every 6h --keep 28 --passphrase-file passphrase
     """
+    node_dir = require_node_dir(node_dir)
     if data_only and keys_only:
         raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
     if data_only:
@@ -130,7 +137,7 @@ def backup(
         current = passphrase if passphrase_file is None else _passphrase(passphrase_file, new=True)  # It may rotate.
         return backups.back_up(node_dir, target, current, with_audit_log=not keys_only, may_lock=every is None)
 
-    archives = (file.parent if keep is None else file) / DEFAULT_DIRECTORY
+    archives = (path.parent if keep is None else path) / DEFAULT_DIRECTORY
     copies: list[Path] = []
 
     def copy_archives() -> None:
@@ -139,11 +146,11 @@ def backup(
             copies[:] = backups.copy_archives(access.node_dir.archives(access.config), archives)
 
     if keep is None:
-        height = write(file)
+        file, height = path, write(path)
         copy_archives()
     else:
         suffix = ".data.backup" if data_only else ".keys.backup" if keys_only else ".backup"
-        series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep, copy_archives)
+        series = BackupSeries(path, check_access(node_dir).config.id, suffix, keep, copy_archives)
         if interval_ms is not None:
             _run_schedule(series, write, interval_ms, metrics)
         file, height = series.add(write)
@@ -184,9 +191,7 @@ def _run_schedule(
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to restore.")],
     ctx: typer.Context,
-    node_dir: Annotated[
-        Path | None, typer.Option(envvar="ACP_NODE_DIR", help="Node directory to create or complete.")
-    ] = None,
+    node_dir: NodeDirOption = None,
     settings_dir: Annotated[
         Path | None, "Directory to which only the settings file and the policy files are restored.", "DIR"
     ] = None,
@@ -202,7 +207,7 @@ def restore(
     To replace the voter with a new key instead, recover its settings with --settings-dir, and pass them to `acp join`.
 
     Examples:
-        acp node restore node-1.backup --node-dir /var/lib/acp/node-1
+        acp node restore node-1.backup --node-dir cluster/node-1
         acp node restore node-1.backup --settings-dir /etc/acp/node-1
     """
     if settings_dir is not None:
@@ -210,8 +215,7 @@ def restore(
         is_entered = source is not None and source.name == "COMMANDLINE"
         reject_options("--settings-dir restores no node directory", node_dir=node_dir if is_entered else None)
         return _restore_settings(file, settings_dir, passphrase_file)
-    if node_dir is None:
-        raise CallerError("No destination was specified. Use --node-dir DIR, or --settings-dir DIR for a new key.")
+    node_dir = require_node_dir(node_dir)
     if all(path.exists() for path in NodeDirectory(node_dir).required):
         reject_options(f"{node_dir} has its keys, and only the database is restored", passphrase_file=passphrase_file)
     restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
@@ -247,8 +251,8 @@ def restore(
             ),
             *(f"Fix before starting the node: {problem}" for problem in restored.problems),
             (
-                f"Make sure that no other node is running as {name}, then run: acp node run --node-dir "
-                f"{shell_quote(node_dir)}"
+                f"Make sure that no other node is running as {name}, then start its systemd unit, or run: acp node run "
+                f"--node-dir {shell_quote(node_dir)}"
             ),
             "The node signs nothing until a commit quorum of the other voters has readmitted it.",
             "If too few other voters exist, as in a cluster of one, pass the backup to 'acp admin recover' instead.",

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from replication.admin.enrollment import pins
+from replication.cli.common.options import require_node_dir
 from replication.cli.common.output import CommandResult
 from replication.cli.operations.node import NodeDirOption
 
@@ -16,7 +17,7 @@ NameArgument = Annotated[str, typer.Argument(help="Name that the audit log recor
 def pin(
     name: NameArgument,
     key: Annotated[str, typer.Argument(help="TLS certificate file of the client, or the SHA-256 digest of its key.")],
-    node_dir: NodeDirOption,
+    node_dir: NodeDirOption = None,
 ) -> CommandResult:
     """Allow a client's key to cast this node's vote remotely.
 
@@ -28,13 +29,14 @@ def pin(
     Examples:
         acp node pin alice alice/clients/operator.crt --node-dir cluster/node-1
     """
+    node_dir = require_node_dir(node_dir)
     digest = pins.parse_key(key)
     config = pins.pin(node_dir, name, digest)
     message = f"Pinned the key {digest} as {name}. Its holder can now cast the vote of {config.id}."
     return CommandResult({"node": config.id, "name": name, "key_digest": digest}, messages=message)
 
 
-def unpin(name: NameArgument, node_dir: NodeDirOption) -> CommandResult:
+def unpin(name: NameArgument, node_dir: NodeDirOption = None) -> CommandResult:
     """Stop a client's key from casting this node's vote.
 
     The change applies to the client's next call. Votes that the client has already cast stay valid.
@@ -42,6 +44,6 @@ def unpin(name: NameArgument, node_dir: NodeDirOption) -> CommandResult:
     Examples:
         acp node unpin alice --node-dir cluster/node-1
     """
-    config = pins.unpin(node_dir, name)
+    config = pins.unpin(require_node_dir(node_dir), name)
     message = f"Unpinned the key of {name}. It can no longer cast the vote of {config.id}."
     return CommandResult({"node": config.id, "name": name}, messages=message)

@@ -1,0 +1,117 @@
+"""Running the rest of root's command as the user of a service, with the files that the operator has named.
+
+That user cannot enter the operator's working directory. Root therefore copies each input file to a scratch directory,
+in which the command runs, and afterward copies the output file back. The service itself cannot find that directory,
+because its name is random and its parent cannot be listed. Directories and growing files stay where they are, so the
+service's user needs access to those.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from replication._util.files import resolve_steps
+from replication._util.host.privileges import become
+from replication._util.host.systemd import STATE_DIR
+from replication.cli.common.host_service import USERS
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import note
+from replication.cli.common.signals import exit_code_of, forwarding_signals
+
+INPUTS: Final = (
+    *("answers_file", "certificate", "check", "device", "evidence", "exported"),
+    *("file", "files", "genesis", "key", "passphrase_file"),
+)
+"""The parameters that name a file which the command only reads. Some also accept a value that is no file name."""
+
+OUTPUT: Final = "output"
+"""The parameter that names a file which the command writes once."""
+
+
+class _Scratch:
+    """The directory in which the command runs.
+
+    Attributes:
+        outputs: The operator's path of each file that the command may write here.
+        uncopied: The paths that the service's user has to open itself.
+    """
+
+    def __init__(self, parent: Path, user: str) -> None:
+        parent.chmod(0o711)
+        self.path = Path(tempfile.mkdtemp(dir=parent))
+        shutil.chown(self.path, user)
+        self.outputs: dict[Path, Path] = {}
+        self.uncopied: list[Path] = []
+        self._user = user
+        self._service_ids = {account.pw_uid for account in pwd.getpwall() if account.pw_name in USERS}
+
+    def translate(self, name: str, value: Any) -> Any:
+        """Return the value of a parameter that has the same meaning in this directory."""
+        if isinstance(value, list):
+            return [self.translate(name, item) for item in value]
+        if isinstance(value, str) and name in INPUTS:
+            file = value.removeprefix("@")  # as in --evidence @FILE
+            is_file = os.path.isfile(file)  # noqa: PTH113  # Unlike pathlib, it accepts a name that is too long.
+            return value.removesuffix(file) + str(self.translate(name, Path(file))) if is_file else value
+        if not isinstance(value, Path):
+            return value
+        if name not in (*INPUTS, OUTPUT) or self._is_controlled_by_service(value) or value.is_dir():
+            self.uncopied.append(value.absolute())
+            return value.absolute()
+        copy = self.path / value.name
+        while copy.exists() or copy in self.outputs:
+            copy = copy.with_name(f"_{copy.name}")
+        if name == OUTPUT:
+            self.outputs[copy] = value
+        if name != OUTPUT or value.exists():  # An empty file stands for an output that a command may refuse to replace.
+            _copy(Path(os.devnull) if name == OUTPUT else value, copy)
+            shutil.copymode(value, copy)  # A key file that others can read is still refused.
+            shutil.chown(copy, self._user)
+        return Path(copy.name)
+
+    def _is_controlled_by_service(self, path: Path) -> bool:
+        """Return whether a service could redirect a path with a link, in which case root must not open it."""
+        return any(os.path.lexists(step) and step.lstat().st_uid in self._service_ids for step in resolve_steps(path))
+
+    def deliver(self) -> None:
+        """Copy what the command has written to the places that the operator has named."""
+        for copy, target in self.outputs.items():
+            if copy.exists() and copy.stat().st_size:
+                _copy(copy, target, os.O_NOFOLLOW)
+
+
+def _copy(source: Path, target: Path, flags: int = 0) -> None:
+    """Copy a file's content. Unlike `shutil.copyfile`, this also accepts pipes, such as /dev/stdin."""
+    with os.fdopen(os.open(source, os.O_RDONLY | flags), "rb") as reader, target.open("wb") as writer:
+        shutil.copyfileobj(reader, writer)
+
+
+def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -> int:
+    """Call a command with its parameters in a child process as a system user, and return its exit code.
+
+    The function returns in both processes, so that the child reports errors and exits like any other command.
+    """
+    root_process = os.getpid()
+    parent = Path(tempfile.mkdtemp(prefix="acp-"))
+    try:
+        scratch = _Scratch(parent, user)
+        translated = {name: scratch.translate(name, value) for name, value in values.items()}
+        if (child := os.fork()) == 0:
+            become(user, scratch.path)
+            return run(**translated)
+        with forwarding_signals(child):
+            code = exit_code_of(child, user)
+        scratch.deliver()
+        outside = [str(path) for path in scratch.uncopied if not path.is_relative_to(STATE_DIR / user)]
+        if code == ExitCode.OPERATOR and outside:
+            note(f"The command ran as the user {user}, which needs access to {' and '.join(outside)}.")
+        return code
+    finally:
+        if os.getpid() == root_process:
+            shutil.rmtree(parent)
