@@ -70,6 +70,16 @@ def test_compose_services_are_hardened_and_open_only_tls_ports(services: dict[st
     assert services["setup"]["network_mode"] == "none"
 
 
+def test_trial_publishes_only_on_loopback_and_shares_no_keys() -> None:
+    [file] = re.findall(r"(?m)^COMPOSE_FILE=(.+)", (DEPLOY.parent / ".env").read_text())
+    trial = yaml.safe_load((DEPLOY.parent / file).read_text())["services"]
+    assert set(trial) == {"issuer", "console", "node-1", "node-2", "node-3", "node-4"}
+    for name, service in trial.items():
+        assert all(port.startswith("127.0.0.1:") for port in service.get("ports", ()))
+        assert not {"network_mode", "user", "cap_add"} & set(service)
+        assert service["volumes"] == [f"{name}:/var/lib/acp", "tokens:/state" + ":ro" * (name != "issuer")]
+
+
 def test_compose_services_share_no_keys_or_tokens(services: dict[str, dict[str, Any]]) -> None:
     readers = defaultdict[str, list[str]](list)
     for name, service in services.items():

@@ -28,6 +28,10 @@ def test_sections_left_to_the_engine_tests_exist_and_are_named_there() -> None:
             assert f'"{heading}"' in source, (page, heading)
 
 
+def test_founding_guide_stays_short() -> None:
+    assert len((GUIDES / "deploy.md").read_text(encoding="utf-8").split()) <= 800
+
+
 @pytest.mark.parametrize("section", REPEATED_SECTIONS, ids=": ".join)
 def test_repeated_section_has_the_commands_that_an_engine_test_runs(section: tuple[str, str]) -> None:
     assert commands(*section) == commands(*REPEATED_SECTIONS[section]) != ""

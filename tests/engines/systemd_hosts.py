@@ -11,8 +11,10 @@ from typing import Any, Final
 
 from tests.engines.lab import Host, wait_until
 
-CLONE: Final = "/root/agent-consensus"
+CLONE: Final = "/usr/src/agent-consensus"
 TOKEN: Final = r"acp1\.[\w-]+"
+PROPOSAL: Final = r"prop-\d+"
+WEB_CERTIFICATE: Final = "/etc/letsencrypt/live/console.example.com"
 
 
 @contextlib.contextmanager
@@ -43,6 +45,15 @@ def reuse_build(builder: Host, hosts: Sequence[Host], shared: str) -> None:
         host.run(f"mkdir -p /opt/acp-releases; ln -s {copy} {release}")
 
 
+def get_web_certificate(host: Host, shared: str) -> None:
+    """Give a host a certificate for the console, which only root can read. The phone then trusts no other."""
+    host.run(
+        f"umask 077; mkdir -p {WEB_CERTIFICATE}; cd {WEB_CERTIFICATE}; openssl req -x509 -newkey ec -nodes "
+        "-pkeyopt ec_paramgen_curve:P-256 -subj /CN=console.example.com -keyout privkey.pem -out fullchain.pem; "
+        f"cp fullchain.pem {shared}/web.crt"
+    )
+
+
 def pasting(tokens: str | Mapping[str, str]) -> dict[str, Any]:
     """Return the replacement with which the reader of a guide pastes a token, or each host's token, into `acp join`."""
     if isinstance(tokens, str):
@@ -56,9 +67,8 @@ def voter_of(host: Host) -> str:
 
 
 def acp(host: Host, arguments: str) -> Any:
-    """Run a command with a node's directory as the node's user, and return its JSON output."""
-    command = f"runuser -u acp -- acp {arguments} --json --node-dir /var/lib/acp/{voter_of(host)}"
-    return json.loads(host.output(command, cwd="/"))
+    """Run a command as root, and return its JSON output."""
+    return json.loads(host.output(f"acp {arguments} --json"))
 
 
 def wait_until_healthy(nodes: Sequence[Host]) -> None:

@@ -26,9 +26,12 @@ from tests.engines.lab.browser import HostBrowser
 from tests.engines.lab.guide import Steps
 from tests.engines.systemd_hosts import (
     CLONE,
+    PROPOSAL,
     TOKEN,
+    WEB_CERTIFICATE,
     acp,
     clone,
+    get_web_certificate,
     inside_unit,
     pasting,
     reuse_build,
@@ -55,11 +58,9 @@ ENROLL: Final = "3. Enroll a phone"
 CONNECT: Final = "4. Connect the agent"
 GROW: Final = "8. Add three voters"
 MOVE: Final = "9. Move the console and the issuer"
-AGENT_HOST: Final = "10. Join an agent host"
+AGENT_HOST: Final = "Join an agent host"
 REPLACE: Final = "Replace a voter"
-WEB_CERTIFICATE: Final = "/etc/letsencrypt/live/console.example.com"
 SHORT_LIFETIME: Final = {"--name production": "--name production --lifetime 2m"}
-PROPOSAL: Final = r"prop-\d+"
 
 WEBHOOK: Final = """
 import http.server
@@ -78,7 +79,7 @@ SETTINGS: Final = '[policy]\nkind = "file"\nfile = "policy"\n\n[monitoring]\nlis
 
 @dataclass
 class Deployment:
-    """The hosts of deploy.md. The issuer shares its host with the console, and `spare` has no part in the guide."""
+    """The hosts of one-voter.md. The issuer shares its host with the console, and `spare` has no part in the guide."""
 
     issuer: Host
     nodes: list[Host]
@@ -115,7 +116,6 @@ class Deployment:
 
     def probe(self, tool: str = "get_balance", **arguments: object) -> PermitProbe:
         """Return a client that runs as a user without rights, and calls the sidecar as the guide describes."""
-        create = "runuser -u acp-sidecar -- acp sidecar token agent-7 --dir /var/lib/acp-sidecar/enforcer"
         return PermitProbe(
             self.agents,
             "setpriv --reuid nobody --regid nogroup --clear-groups /opt/acp/bin/python",
@@ -123,12 +123,12 @@ class Deployment:
             tool=tool,
             arguments=arguments,
             cwd="/",
-            env={"ACP_SIDECAR_TOKEN": self.agents.output(create), "PROMPT": "Show my balance."},
+            env={"ACP_SIDECAR_TOKEN": self.agents.output("acp sidecar token agent-7"), "PROMPT": "Show my balance."},
         )
 
     def review(self) -> None:
         """Request the refund of step 4, and allow it on the phone once the notification has arrived."""
-        guide = self.guide("deploy.md")
+        guide = self.guide("one-voter.md")
         conversation = {'"test"': f'"{secrets.token_hex(8)}"'}
         pending = guide.run(CONNECT, replace=conversation | {'"wait_seconds": 50': '"wait_seconds": 0'})
         assert '{"outcome":"pending"' in pending.output
@@ -154,19 +154,10 @@ def aliases_of(name: str) -> list[str]:
 
 
 def save_files(host: Host, *names: str) -> None:
-    """Save the TOML blocks of deploy.md whose first lines have these names."""
-    blocks = {code.partition("\n")[0]: code for _, code in code_blocks(DOCS / "operate/deploy.md")}
+    """Save the TOML blocks of one-voter.md whose first lines have these names."""
+    blocks = {code.partition("\n")[0]: code for _, code in code_blocks(DOCS / "operate/one-voter.md")}
     for name in names:
         host.write(posixpath.join(CLONE, name), re.sub(r'slack://[^"]+', CHAT, blocks[f"# {name}"]))
-
-
-def get_web_certificate(host: Host, shared: str) -> None:
-    """Give a host a certificate for the console, which only root can read. The phone then trusts no other."""
-    host.run(
-        f"umask 077; mkdir -p {WEB_CERTIFICATE}; cd {WEB_CERTIFICATE}; openssl req -x509 -newkey ec -nodes "
-        "-pkeyopt ec_paramgen_curve:P-256 -subj /CN=console.example.com -keyout privkey.pem -out fullchain.pem; "
-        f"cp fullchain.pem {shared}/web.crt"
-    )
 
 
 def invite(guide: Guide, host: Host, name: str, phone: Phone, answer: str) -> None:
@@ -195,7 +186,7 @@ def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
         save_files(first, "rules.toml", "policy.toml", "/etc/acp/notify.toml")
         first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n")
 
-        guide = result.guide("deploy.md")
+        guide = result.guide("one-voter.md")
         guide.run(START, replace=SHORT_LIFETIME)
         invite(guide, first, "anna", phone, "y\n")
         guide.run(CONNECT, blocks=[0])
@@ -208,13 +199,13 @@ def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
 def add_voters(deployment: Deployment, hosts: Sequence[Host]) -> None:
     """Follow step 8."""
     deployment.nodes += hosts
-    guide = deployment.guide("deploy.md")
+    guide = deployment.guide("one-voter.md")
     for host, votes in zip(hosts, (1, 2, 2), strict=True):
         name = voter_of(host)
         token = deployment.tokens[name] = guide.run(GROW, blocks=[0], env={"NAME": name}).find(TOKEN)
         joined = guide.run(GROW, blocks=[1], hosts={"On the new voter's host": [host]}, replace=pasting(token))
         for voter in deployment.nodes[:votes]:
-            variables = {"PROPOSAL": joined.find(PROPOSAL), "VOTER": voter_of(voter)}
+            variables = {"PROPOSAL": joined.find(PROPOSAL)}
             guide.run(GROW, blocks=[2], hosts={"On each approving voter's host": [voter]}, env=variables, stdin="y\n")
         wait_until(partial(acp, host, "node health --service ready"), f"{name} has copied the audit log")
     wait_until_healthy(deployment.nodes)
@@ -239,8 +230,10 @@ def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> De
     with result.probe("refund", amount=1) as refunds:
         # The agent host joins early, so that a sidecar which knew only the first voter has to outlive that voter.
         result.agents = agents
-        guide = result.guide("deploy.md")
-        guide.run(AGENT_HOST, blocks=[1], replace=pasting(guide.run(AGENT_HOST, blocks=[0]).find(TOKEN)))
+        guide = result.guide("services.md")
+        token = guide.run(AGENT_HOST, blocks=[0]).find(TOKEN)
+        guide.run(AGENT_HOST, blocks=[1], env={"CLUSTER_ID": acp(first, "status")["cluster_id"]}, stdin=token)
+        guide = result.guide("one-voter.md")
         with result.probe() as reads:
             add_voters(result, voters)
             get_web_certificate(services, shared)
@@ -252,7 +245,7 @@ def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> De
             result.issuer = services
     result.refusals = refunds.refusals + reads.refusals
     result.refunded += refunds.granted
-    result.guide("deploy.md").run(AGENT_HOST, blocks=[2, 3])
+    result.guide("one-voter.md").run("10. Move the agents")
     return result
 
 
@@ -312,7 +305,7 @@ def test_join_and_upgrade_load_the_policy_in_the_environment_of_the_unit(boot: C
 
 
 def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: Deployment) -> None:
-    guide = one_voter.guide("deploy.md")
+    guide = one_voter.guide("one-voter.md")
     guide.run("Upgrade the only voter")
     one_voter.review()
     assert one_voter.nodes[0].output("ls /var/backups/acp/node-1-*.backup")
@@ -323,20 +316,20 @@ def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: De
 
 
 def test_one_voter_passes_the_doctor_and_reloads_its_policy(one_voter: Deployment) -> None:
-    one_voter.guide("deploy.md").run("Check the cluster and change the policy")
+    one_voter.guide("one-voter.md").run("Check the cluster and change the policy")
 
 
 def test_one_voter_lets_a_phone_stop_and_release_an_agent(one_voter: Deployment) -> None:
     one_voter.phone.stop("agent-7")
     wait_until(lambda: one_voter.agents.run(GATE, check=False, cwd="/").code == 4, "the agent is stopped")
-    proposal = one_voter.guide("deploy.md").run("Stop and release an agent", stdin="y\n").find(PROPOSAL)
+    proposal = one_voter.guide("one-voter.md").run("Stop and release an agent", stdin="y\n").find(PROPOSAL)
     wait_until(lambda: one_voter.phone.approve(proposal), "the phone has approved")
     wait_until(lambda: one_voter.agents.succeeds(GATE, cwd="/"), "the agent is released")
 
 
 def test_one_voter_repeats_its_start_and_enrolls_no_unconfirmed_phone(one_voter: Deployment) -> None:
     [host] = one_voter.nodes
-    guide = one_voter.guide("deploy.md")
+    guide = one_voter.guide("one-voter.md")
     assert guide.run(START, replace=SHORT_LIFETIME).find_all(f"{TOKEN}|warning") == []
     assert not host.succeeds("test -e /var/lib/acp-ca"), "no second root CA may appear"
     invite(guide, host, "bob", Phone(HostBrowser(host, CONSOLE, "--insecure")), "")
@@ -353,9 +346,9 @@ def test_growth_under_load_fails_no_call(deployment: Deployment) -> None:
 def test_grown_cluster_has_its_log_and_limit_totals(deployment: Deployment) -> None:
     for host in deployment.nodes:
         assert int(acp(host, "policy limits")["limits"][0]["used"]) == deployment.refunded
-    verify = "runuser -u acp-console -- acp audit verify --json --dir /var/lib/acp-console/viewer"
+    verify = "acp audit verify --json"
     assert [node["result"] for node in json.loads(deployment.issuer.output(verify, cwd="/"))["nodes"]] == ["valid"] * 4
-    doctor = "runuser -u acp -- acp doctor --json --node-dir /var/lib/acp/node-1"
+    doctor = "acp doctor --json"
     findings = json.loads(deployment.nodes[0].run(doctor, check=False).stdout)
     assert [finding for finding in findings if finding["severity"] == "critical"] == []
     assert deployment.nodes[0].output("find /var/lib/acp-* -name '*.key'") == ""
@@ -383,9 +376,9 @@ def test_grown_cluster_without_its_first_host_works_for_five_minutes_and_after_r
 
 def test_first_key_is_destroyed_and_replaced(deployment: Deployment, probe: PermitProbe) -> None:
     first, *others = deployment.nodes
-    doctor = "runuser -u acp -- acp doctor --json --node-dir /var/lib/acp/node-1"
+    doctor = "acp doctor --json"
     assert "was the only voter" in first.run(doctor, check=False).stdout
-    deployment.guide("deploy.md").run("11. Replace the first key")
+    deployment.guide("one-voter.md").run("11. Replace the first key")
     assert first.output("find /var/lib/acp /var/backups/acp -name signing.pem -o -name '*.backup'") == ""
 
     guide = deployment.guide("membership.md")
@@ -401,10 +394,10 @@ def test_first_key_is_destroyed_and_replaced(deployment: Deployment, probe: Perm
 
 def test_grown_cluster_with_a_second_approvers_key_file_satisfies_the_doctor(deployment: Deployment) -> None:
     host = deployment.nodes[1]
-    doctor = "runuser -u acp -- acp doctor --node-dir /var/lib/acp/node-2"
+    doctor = "acp doctor"
     assert not host.succeeds(doctor, cwd="/"), "one approver can no longer stop an agent"
-    host.run("runuser -u acp -- acp admin approvers key bob --genesis node-2/genesis.json", cwd="/var/lib/acp")
-    deployment.approve(acp(host, "admin approvers enroll /var/lib/acp/bob-laptop.device.json")["id"])
+    host.run("acp admin approvers key bob --genesis /var/lib/acp/node-2/genesis.json")
+    deployment.approve(acp(host, "admin approvers enroll bob-laptop.device.json")["id"])
     wait_until(lambda: host.run(doctor, cwd="/"), "the doctor reports no problem")
 
 
@@ -534,7 +527,7 @@ def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: D
 
 def test_notifier_and_executor_guides_report_and_execute_a_proposal(deployment: Deployment, probe: PermitProbe) -> None:
     host = deployment.nodes[0]
-    guide = deployment.guide("deploy.md")
+    guide = deployment.guide("services.md")
     token = guide.run("Add an executor", blocks=[0]).find(TOKEN)
     proposal = guide.run("Add an executor", blocks=[1], replace=pasting(token)).find(PROPOSAL)
     guide.run("Add an executor", blocks=[2], env={"PROPOSAL": proposal}, stdin="y\n")
@@ -743,7 +736,7 @@ def test_added_voter_becomes_ready_after_the_votes(deployment: Deployment) -> No
     joined = guide.run(
         "Add a voter", blocks=[1], hosts={"On the new host": [host]}, env=variables, replace=pasting(token)
     )
-    is_ready = "runuser -u acp -- acp node health --service ready --node-dir /var/lib/acp/node-5"
+    is_ready = "acp node health --service ready"
     assert not host.succeeds(is_ready, cwd="/")
     guide.run("Add a voter", blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
     wait_until(lambda: host.succeeds(is_ready, cwd="/"), "node-5 is ready")

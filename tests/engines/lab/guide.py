@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from tests.docs.pages import DOCS, tokens
+from tests.docs.pages import DOCS, code_blocks, tokens
 from tests.engines.lab.commands import Process, Result
 from tests.engines.lab.hosts import Host
 
@@ -74,6 +74,12 @@ def parse(page: Path) -> list[Block]:
     return blocks
 
 
+def missing_output(page: Path, output: str) -> list[str]:
+    """Return the lines of a page's `text` blocks that the commands did not print. Cluster IDs may differ."""
+    shown = "".join(code for language, code in code_blocks(page) if language == "text")
+    return [line for line in re.sub(r"[0-9a-f]{64}", "", shown).splitlines() if line not in output]
+
+
 _SEPARATORS: Final = ("\n", ";", "&&", "||")
 _TOKEN: Final = re.compile(r"""#.*|&&|\|\||[\n;()|]|(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s;()|'"\\])+""")
 
@@ -101,10 +107,17 @@ class Guide:
         hosts: The hosts that each block title stands for.
         cwd: The directory in which each terminal opens.
         env: The variables with which each terminal opens.
+        user: The reader's account on each host.
     """
 
     def __init__(
-        self, page: str | Path, hosts: Mapping[str, Sequence[Host]], *, cwd: str = "/root", env: Values | None = None
+        self,
+        page: str | Path,
+        hosts: Mapping[str, Sequence[Host]],
+        *,
+        cwd: str = "/root",
+        env: Values | None = None,
+        user: str = "root",
     ) -> None:
         self.blocks = parse(DOCS / page)
         self.commands = 0
@@ -113,6 +126,7 @@ class Guide:
         """The processes of the blocks that keep running."""
         self._hosts = hosts
         self._cwd = cwd
+        self._user = user
         self._env = env or {}
         self.used: set[Block] = set()
         self._terminal = f"/var/tmp/terminal-{secrets.token_hex(4)}"
@@ -131,7 +145,7 @@ class Guide:
         replace: Values | None = None,
         env: Values | None = None,
         blocks: Sequence[int] | None = None,
-        stdin: str = "",
+        stdin: str | Mapping[str, str] = "",
         check: bool = True,
         timeout: float = 300,
     ) -> Steps:
@@ -143,7 +157,7 @@ class Guide:
             replace: The placeholders that the reader replaces. Each must occur in one of the blocks.
             env: The variables that the reader sets first.
             blocks: The positions of the blocks to run. By default, all blocks run.
-            stdin: The text that the reader types in response to each block's prompts.
+            stdin: The text that the reader types in response to each block's prompts, or that text by host.
             check: Whether a failed command raises `CommandError`.
             timeout: The time limit of each block, in seconds.
         """
@@ -161,7 +175,8 @@ class Guide:
             if block.keeps_running:
                 self.foreground.extend(processes)
             else:
-                results.extend(zip(targets, _wait_for_all(processes, timeout, stdin, check=check), strict=True))
+                typed = [_for_host({"stdin": stdin}, host)["stdin"] for host in targets]
+                results.extend(zip(targets, _wait_for_all(processes, timeout, typed, check=check), strict=True))
         return Steps(results)
 
     def unused(self) -> list[str]:
@@ -190,7 +205,10 @@ class Guide:
         lines.extend(f"{name}={shlex.quote(value)}" for name, value in _for_host(env, host).items())
         if not block.keeps_running:
             lines.append(f"""trap '{{ export -p; echo "cd ${{PWD@Q}}"; }} >{self._terminal}' EXIT""")
-        process = host.start("\n".join([*lines, code]), cwd=self._cwd, env=_for_host(self._env, host))
+        script = "\n".join([*lines, code])
+        if self._user != "root":
+            script = f"exec runuser -u {self._user} -- bash -eu -o pipefail -c {shlex.quote(script)}"
+        process = host.start(script, cwd=self._cwd, env=_for_host(self._env, host))
         process.description = f"[{host.name}] {block.heading}\n{code}"
         return process
 
@@ -201,10 +219,13 @@ def _for_host(values: Values, host: Host) -> dict[str, str]:
     return {name: value for name, value in chosen.items() if value is not None}
 
 
-def _wait_for_all(processes: Sequence[Process], timeout: float, stdin: str, *, check: bool) -> list[Result]:
+def _wait_for_all(processes: Sequence[Process], timeout: float, typed: Sequence[str], *, check: bool) -> list[Result]:
     """Wait for processes that may depend on each other, and raise the error of the first that fails."""
     with ThreadPoolExecutor(len(processes)) as pool:
-        futures = [pool.submit(process.wait, timeout, check=check, stdin=stdin) for process in processes]
+        futures = [
+            pool.submit(process.wait, timeout, check=check, stdin=stdin)
+            for process, stdin in zip(processes, typed, strict=True)
+        ]
         try:
             for future in as_completed(futures):
                 future.result()

@@ -168,8 +168,10 @@ def test_invite_votes_only_for_the_invited_and_confirmed_device(
 ) -> None:
     device = DeviceSigned.by(SigningKey.generate(), Device("0" * 64, approver, "phone", origin))
     voted = tmp_path / "voted"
-    monkeypatch.setattr(host_services, "TMPFILES", tmp_path)
-    monkeypatch.setattr(host_services, "own_node", lambda: host_services.select_service(Role.NODE, "node-1", None))
+    monkeypatch.setattr(admin_invite, "TMPFILES", tmp_path)
+    monkeypatch.setattr(
+        host_services, "enabled_services", lambda _: [host_services.select_service(Role.NODE, "n", None)]
+    )
     monkeypatch.setattr(admin_invite, "_create_invitation", lambda *_: "secret")
     monkeypatch.setattr(host_services, "CONFIG_DIR", tmp_path)
     (tmp_path / "console.env").write_bytes(host_services.format_options(["a b", "--origin", "https://Console:443/"]))

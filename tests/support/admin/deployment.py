@@ -55,7 +55,7 @@ ISSUER_ADDRESS: Final = f"{SUBNET}.254:7443"
 WAIT_SECONDS: Final = 60.0
 
 EXECUTOR_OPTIONS: Final = "--command 'dd of=executed.json oflag=append conv=notrunc status=none'"
-"""The value of `ACP_OPTIONS` in the executor's systemd unit. It matches the example in deploy.md."""
+"""The value of `ACP_OPTIONS` in the executor's systemd unit. It matches the example in services.md."""
 
 VERIFY: Final = f"""acp proposal certificate $PROPOSAL -o decision.json --dir {ADMIN_DIR}
 acp verify decision.json --genesis {ADMIN_DIR}/genesis.json
@@ -63,7 +63,7 @@ acp audit export -o audit.jsonl --dir {ADMIN_DIR}
 acp verify audit.jsonl --genesis {ADMIN_DIR}/genesis.json
 """
 SYSTEMCTL: Final = f"""#!/bin/sh
-# Usage: systemctl start|stop|restart UNIT@NAME
+# Usage: systemctl start|stop|restart|enable UNIT@NAME
 exec {sys.executable} -m tests.support.admin.deployment systemctl "$1" "$2"
 """
 
@@ -216,6 +216,7 @@ class Hosts:
         address = dict(zip((*NODES, EXECUTOR), Namespaces.hosts(len(NODES) + 1), strict=True)).get(host, "")
         variables = {"NAME": host, "HOST": address, "ADDRESS": f"{address}:{PORT}", "HOSTS": str(self.directory)}
         variables |= {"DIR": host, "CA_DIR": CA_DIR, "ACP_ISSUER_DIR": "issuer", "ISSUER_ADDRESS": ISSUER_ADDRESS}
+        variables |= {"BACKUPS": ".", **({"ACP_NODE_DIR": host} if host in NODES else {})}
         path = f"{self.directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         return {**os.environ, **variables, "PATH": path, "PYTHONPATH": str(ROOT), **overrides}
 
@@ -289,7 +290,7 @@ class Operator:
     def deploy(self) -> None:
         """Found the cluster, add an administrator and an executor, and verify a first decision."""
         hosts = self.hosts
-        step = partial(self.run, f"deploy.md: {WITHOUT_SYSTEMD}", "")
+        step = partial(self.run, f"services.md: {WITHOUT_SYSTEMD}", "")
         step(0, 1)
         for node in INITIAL_NODES:
             hosts.copy(CA_HOST, f"tokens/{node}.token", node)
@@ -311,7 +312,7 @@ class Operator:
         proposal_id = json.loads((hosts.directory / host / "joined.json").read_bytes())["proposal_id"]
         voters = [voter for voter in self.voters if voter != host][: commit_quorum(len(self.voters))]
         wait_until(lambda: self.latest_proposal(voters) == proposal_id, "all voters have the proposal")
-        hosts.run(tuple(voters), f"acp vote {proposal_id} approve --node-dir $NAME")
+        hosts.run(tuple(voters), f"acp vote {proposal_id} approve")
         hosts.run((host,), f"systemctl start acp-{role}@$NAME")
         if role == "node" and host not in self.voters:
             self.voters.append(host)
@@ -387,7 +388,7 @@ class Operator:
             return voters if len(voters) == quorum and self.all_have_proposal(proposal, voters) else []
 
         voters = wait_until(ready_voters, "a quorum of the initial nodes is signing and has the proposal")
-        self.hosts.run(tuple(voters), f"acp vote {proposal.id} approve --node-dir $NAME")
+        self.hosts.run(tuple(voters), f"acp vote {proposal.id} approve")
         self.record_execution(proposal.id)
 
     def latest_proposal(self, nodes: Sequence[str]) -> str | None:

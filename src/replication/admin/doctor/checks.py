@@ -234,7 +234,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
         )
         yield note(
             f"a cluster of {pluralize(cluster.n, 'voter')} tolerates no fault: {risk}",
-            "To tolerate one fault, grow to four voters, as operate/deploy.md describes.",
+            "To tolerate one fault, grow to four voters, as operate/one-voter.md describes.",
         )
     sole_keys = {epoch.voters[0].public_key for epoch in observed.epochs if epoch.n == 1}
     for voter in observed.epochs[-1].voters if cluster.f and sole_keys else ():
@@ -242,7 +242,7 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
             yield note(
                 f"{voter.id} still has the key with which it was the only voter: that key alone can forge a decision "
                 "certificate, or a history for a new node",
-                "Replace the first key, and destroy its backups, as operate/deploy.md describes.",
+                "Replace the first key, and destroy its backups, as operate/one-voter.md describes.",
             )
     keys = {
         f"{f'the tool {table} of ' if table else ''}{_name_files(file.agents)} (group {followed.group})"

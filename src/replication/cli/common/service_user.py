@@ -26,7 +26,7 @@ from replication.cli.common.signals import exit_code_of, forwarding_signals
 
 INPUTS: Final = (
     *("answers_file", "certificate", "check", "device", "evidence", "exported"),
-    *("file", "files", "genesis", "key", "passphrase_file"),
+    *("file", "files", "genesis", "key", "passphrase_file", "token_file"),
 )
 """The parameters that name a file which the command only reads. Some also accept a value that is no file name."""
 

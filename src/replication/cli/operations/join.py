@@ -19,6 +19,7 @@ from replication.admin.issuer.messages import member_named
 from replication.admin.local.node_policy import require_loadable_copy
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
+from replication.cli.common.host_service import switch_to_owner
 from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
@@ -158,6 +159,7 @@ def join(
             options, service, unit_options, lambda final: join_result(final, run_join(final), "")
         )
     reject_options("no service is started with --dir", service=service, options=unit_options)
+    switch_to_owner(directory)
     result = run_join(options)
     return join_result(options, result, start_hint(directory, result.identity.role) if result.is_new else "")
 
