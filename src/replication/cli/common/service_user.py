@@ -76,8 +76,9 @@ class _Scratch:
         return Path(copy.name)
 
     def _is_controlled_by_service(self, path: Path) -> bool:
-        """Return whether a service could redirect a path with a link, in which case root must not open it."""
-        return any(os.path.lexists(step) and step.lstat().st_uid in self._service_ids for step in resolve_steps(path))
+        """Return whether a service owns a link or a directory on the way, and could redirect root to any file."""
+        steps = (step for step in resolve_steps(path) if step.is_symlink() or step.is_dir())
+        return any(step.lstat().st_uid in self._service_ids for step in steps)
 
     def deliver(self) -> None:
         """Copy what the command has written to the places that the operator has named."""

@@ -514,7 +514,7 @@ def _require_role(caller: Caller, method: str) -> None:
         )
     )
     if identity.role is Role.NODE and method in LOCAL_METHODS:
-        message += " To use the node's local socket, run the command on its host as its user, with --node-dir."
+        message += " To use the node's local socket, run the command on its host, with sudo or --node-dir."
     raise RequestRejectedError(
         RpcReason.ROLE_NOT_ALLOWED, message, metadata={"role": identity.role.value, "method": method.removeprefix("/")}
     )
