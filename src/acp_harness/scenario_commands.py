@@ -45,7 +45,7 @@ OutputDirOption = Annotated[
     Path | None,
     typer.Option(
         help="New or empty directory for the result, report and logs. "
-        "Default: a temporary directory that is deleted if the run passes.",
+        "Default: a temporary directory, which of several runs keeps only those that do not pass.",
         metavar="DIR",
     ),
 ]
@@ -262,13 +262,15 @@ def _run_plans(
             write_report(run_dir / "report.html", views[-1:])
             if report is not None:
                 write_report(report, views)
-            if output_dir is None and not keep and result.status is Status.PASSED:
+            if output_dir is None and len(plans) > 1 and not keep and result.status is Status.PASSED:
                 shutil.rmtree(run_dir, ignore_errors=True)
     finally:
         if output_dir is None:
             with suppress(OSError):
                 base.rmdir()  # Fails, as intended, if a run's files were kept.
-    return _summarize(results, messages=[f"Files: {base}"] if base.exists() else [], allow_not_run=allow_not_run)
+    places = {"Files": base, "Node logs": base / "logs"}
+    messages = [f"{name}: {path}" for name, path in places.items() if path.exists()]
+    return _summarize(results, messages=messages, allow_not_run=allow_not_run)
 
 
 def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunResult:

@@ -141,16 +141,17 @@ def test_run_command_reports_violation_as_text_html_and_json(
     assert (summary["status"], summary["runs"][0]["plan"]["scenario"]["cluster"]["nodes"]) == ("failed", 7)
 
 
-def test_run_command_deletes_temporary_files_only_after_passing_run(
+def test_run_command_deletes_temporary_files_only_of_passing_run_among_several(
     scenario: Path, runs: list[tuple[RunPlan, Path]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    main(["run", str(scenario), "--seed", "1"])
+    main(["run", str(scenario), "--seed", "1", "--runs", "2"])
     assert not runs[0][1].exists()
-    main(["run", str(scenario), "--seed", "2"])
     assert (runs[1][1] / "result.json").exists()
-    main(["run", str(scenario), "--seed", "1", "--keep-cluster"])
+    main(["run", str(scenario), "--seed", "1", "--runs", "2", "--keep-cluster"])
     assert (runs[2][1] / "result.json").exists()
+    main(["run", str(scenario), "--seed", "1"])
+    assert (runs[4][1] / "result.json").exists()
 
 
 def test_run_command_with_nonempty_output_directory_starts_no_run(

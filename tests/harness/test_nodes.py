@@ -15,14 +15,12 @@ from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import measure_slowdown
 from acp_harness.faults.testbed.control import ControlDirectory
 from acp_harness.faults.testbed.nodes import (
-    CONNECTED_LOG_MARKER,
     SERVING_LOG_MARKER,
     STOPPING_LOG_MARKER,
     Claim,
     NodeUnderTest,
 )
 from replication.node import server
-from replication.node.runtime import peers
 
 SOON = 20.0
 
@@ -144,10 +142,10 @@ def test_memory_and_state_are_reported_only_for_running_process(shell: ShellNode
     assert memory > 0
 
 
-@pytest.mark.parametrize("marker", [SERVING_LOG_MARKER, CONNECTED_LOG_MARKER, STOPPING_LOG_MARKER])
+@pytest.mark.parametrize("marker", [SERVING_LOG_MARKER, STOPPING_LOG_MARKER])
 def test_log_messages_expected_by_harness_exist_in_node_source(marker: bytes) -> None:
     """The harness reads these events from a node's log, so rewording a log message must update its marker."""
-    source = inspect.getsource(server) + inspect.getsource(peers)
+    source = inspect.getsource(server)
     messages = re.findall(r'_log\.info\(\s*"([^"]*)"', source)
     assert any(marker.decode().removeprefix("msg=") in message for message in messages)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -17,6 +19,7 @@ from tests.support.node.auth_server import MemoryPins, epoch_of, trust_files
 from tests.support.node.small_world import SmallWorld
 from tests.support.protocol.certificates import issue
 
+from acp_harness.faults.testbed.nodes import CONNECTED_LOG_MARKER
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
@@ -25,6 +28,7 @@ from replication.node.errors import PeerUnreachableError
 from replication.node.rpc import peer_service
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.rpc.peer_service import UNVERIFIED_PEERS, PeerService
+from replication.node.runtime import peers
 from replication.node.runtime.counters import RpcMetrics
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import (
@@ -270,6 +274,62 @@ def test_peer_connection_is_reopened_after_the_peer_restarts() -> None:
             await until(lambda: ("a", command(7)) in b.received)
 
     asyncio.run(work())
+
+
+def connection_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the lines about connections that a node logs by default, without addresses and gRPC's errors."""
+    return [record.getMessage().partition(" at ")[0] for record in caplog.records if record.name == peers.__name__]
+
+
+def test_connection_log_has_one_line_for_a_lost_peer_and_one_for_its_return(caplog: pytest.LogCaptureFixture) -> None:
+    async def work() -> None:
+        async with running(Net()) as (a, b, _):
+            a.connect(b)
+            await until(lambda: len(connection_lines(caplog)) == 1)
+            assert b.server is not None
+            await b.server.stop(None)
+            await until(lambda: len(connection_lines(caplog)) == 2)
+            for failure in ("UNAVAILABLE: Connection refused", "UNAVAILABLE: Socket closed", "CANCELLED: stopping"):
+                vars(a.links)["_streams"]["b"]._log.record(failure)
+            await b.serve()
+            await until(lambda: a.connected == ["b", "b"])
+            await a.links.stop()
+
+    caplog.set_level(logging.INFO, peers.__name__)
+    asyncio.run(work())
+    assert connection_lines(caplog) == ["connected to peer b", "lost the connection to peer b", "reconnected to peer b"]
+    assert CONNECTED_LOG_MARKER.decode() in caplog.text
+
+
+def test_connection_log_warns_only_of_the_peer_that_never_answers(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        present, closed, _absent = map(peers._ConnectionLog, ("present", "closed", "absent"))
+        present.record("")
+        closed.close()
+        await until(lambda: "no connection to absent" in caplog.text)
+
+    monkeypatch.setattr(peers, "SILENCE_SECONDS", 0.01)
+    caplog.set_level(logging.WARNING)
+    asyncio.run(work())
+    assert caplog.messages == ["no connection to absent: no answer in 0.01 s"]
+
+
+def test_connection_log_of_flapping_peer_is_bounded_and_counts_every_change(caplog: pytest.LogCaptureFixture) -> None:
+    async def work() -> None:
+        log = peers._ConnectionLog("b")
+        for number in range(1000):
+            log.record("UNAVAILABLE" * (number % 2))
+            await asyncio.sleep(0)
+        log.close()
+
+    caplog.set_level(logging.INFO, peers.__name__)
+    asyncio.run(work())
+    merged = [re.match(r"the connection changed (\d+) times", line) for line in caplog.messages]
+    assert len(merged) < 2 * peers.LOG_BURST
+    assert sum(int(match[1]) if match else 1 for match in merged) == 1000
+    assert "lost the connection to b" in caplog.messages[-1]
 
 
 def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:

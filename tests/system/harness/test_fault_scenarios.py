@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -64,6 +65,42 @@ def test_repeated_kills_lose_no_acknowledged_write(tmp_path: Path, capsys: pytes
     code, run = run_scenario(capsys, "process-kills", "--output-dir", tmp_path / "run")
     assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
     assert sum(bool(fault["effects"]) for fault in run["plan"]["schedule"]) > 10
+
+
+def test_default_logs_of_killed_coordinator_tell_who_failed_who_took_over_and_what_was_decided(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert main(["run", "coordinator-killed"]) == ExitCode.OK
+    output = capsys.readouterr().err
+    (victim,) = re.findall(r"kill injected: (\S+)", output)
+    (logs,) = map(Path, re.findall(r"Node logs:\s+(\S+)", output))
+    export = AuditLogExport(tuple(next((logs.parent / "exports").iterdir()).read_bytes().splitlines(keepends=True)))
+    successor = next(entry.actor_id for entry in export.entries if entry.event_type == "coordinator")
+    decided = {
+        entry.proposal_id: export.proposals[entry.proposal_id]
+        for entry in export.entries
+        if entry.event_type == "tally"
+    }
+    expected = {
+        (name, item.action, item.target)
+        for name, item in decided.items()
+        if item.action not in {"permit", "governance"}
+    }
+    assert expected
+    for path in logs.glob("node-*.log"):
+        log = path.read_text()
+        assert not re.search(r"level=debug|Traceback|score|workload|read_ticket", log)
+        lines = re.findall(r'msg="(prop-\d+) .* of 4 voters.*: (\S+) (\S+)"', log)
+        counted = sum(map(int, re.findall(r"caught up on \d+ blocks? with (\d+) decision", log)))
+        assert len(set(lines)) == len(lines)
+        assert set(lines) <= expected
+        assert len(lines) + counted >= len(expected) - 10 * (path.stem == victim), "a kill can lose a block's lines"
+        if path.stem != victim:
+            assert f"lost the connection to peer {victim}" in log
+            assert f"reconnected to peer {victim}" in log
+            assert re.search(rf"the coordinator changed from \S+ to {successor} in view \d+, because", log)
+            assert f"the coordinator changed from {victim} to" in log
 
 
 @pytest.mark.parametrize("name", QUICK_BUGS)

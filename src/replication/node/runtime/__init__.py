@@ -6,5 +6,5 @@
 * `caller`, `quotas`: the identity of a gRPC caller, and its share of the node's resources.
 * `status`: error codes, and the conversion of exceptions to gRPC statuses.
 * `log_keeper`, `volume_watch`: the background work on the audit log and the volume.
-* `counters`: the counts that the metrics report.
+* `counters`, `event_log`: the counts that the metrics report, and the log lines that tell what the cluster did.
 """

@@ -188,14 +188,17 @@ class RpcMetrics:
             self._log_call(name, context, caller, account, status, seconds)
 
     def _log_call(self, name: str, context: Context, caller: str, account: str, status: str, seconds: float) -> None:
-        """Log a failed call at info level, and a successful or canceled call at debug level."""
-        level = logging.DEBUG if status in ("OK", "CANCELLED") else logging.INFO
+        """Log a failed call at info level, and a successful or canceled call at debug level.
+
+        UNAVAILABLE is logged at debug level too. Clients retry it throughout an outage, whose cause has its own line.
+        """
+        level = logging.DEBUG if status in ("OK", "CANCELLED", "UNAVAILABLE") else logging.INFO
         if not _log.isEnabledFor(level):
             return
         if self._log_limiter.try_acquire(account, time.monotonic()):
             # The error for a malformed request can quote the request, and thus the arguments of a tool call.
             may_quote = status == "INVALID_ARGUMENT" and name.startswith("PermitService.")
-            text = f"{status}: {context.details()}" if level == logging.INFO and not may_quote else status
+            text = f"{status}: {context.details()}" if status not in ("OK", "CANCELLED") and not may_quote else status
             _log.log(level, "%s from %s finished in %d ms: %s", name, caller, seconds * 1000, text)
 
 

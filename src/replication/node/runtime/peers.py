@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from google.protobuf.message import DecodeError
 
 from replication._util.codec import TaggedStruct, decode, encode
 from replication._util.limits import MAX_MESSAGE_BYTES
+from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import keep
 from replication.api.channels import channel_options
 from replication.api.key_proofs import (
@@ -61,8 +63,17 @@ INITIAL_BACKOFF_SECONDS: Final = 0.05
 MAX_BACKOFF_SECONDS: Final = 1.0
 """The longest delay before a stream is reopened. The delay starts at `INITIAL_BACKOFF_SECONDS` and doubles."""
 
+LOG_BURST: Final = 10
+LOG_INTERVAL_SECONDS: Final = 10.0
+"""The time between the log lines about a connection that keeps changing, once it has had `LOG_BURST` lines."""
+
+SILENCE_SECONDS: Final = 30.0
+"""The time after which a peer that has never answered gets a warning. Nodes do not all start at the same moment."""
+
 EXCHANGE_PATH: Final = "/replication.v1.PeerService/Exchange"
 FETCH_BLOCKS_PATH: Final = "/replication.v1.PeerService/FetchBlocks"
+
+_NO_WELCOME: Final = f"the peer did not accept the stream within {HELLO_SECONDS:g} s"
 
 _log = logging.getLogger(__name__)
 
@@ -308,13 +319,14 @@ class _PeerStream:
         self._owner = owner
         self._driver = owner.driver
         self._connection = self._connect()
-        self._problem = ""
+        self._log = _ConnectionLog(f"peer {peer} at {address}")
         self._backoff = INITIAL_BACKOFF_SECONDS
         self._task = asyncio.ensure_future(self._run())
 
     async def close(self) -> None:
         """End the stream and the connection."""
         self._task.cancel()
+        self._log.close()
         self._driver.peer_disconnected(self.peer + UNVERIFIED)
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
@@ -384,12 +396,12 @@ class _PeerStream:
             else:
                 await self._use_unverified(call, height, was_accepted=bool(signature))
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError) as error:
-            self._log_state(await _describe_failure(call, error))
+            self._log.record(await _describe_failure(call, error))
         finally:
             call.cancel()
 
     async def _use_verified(self, call: Any) -> None:
-        self._log_state("")
+        self._log.record("")
         self._backoff = INITIAL_BACKOFF_SECONDS
         self.queue.limit(CONNECTED_QUEUE_BYTES)
         self._driver.peer_connected(self.peer)
@@ -401,7 +413,7 @@ class _PeerStream:
 
     async def _use_unverified(self, call: Any, height: int, *, was_accepted: bool) -> None:
         """Help the node that is behind to catch up: note the peer's height, and send the newest commit certificate."""
-        self._log_state(
+        self._log.record(
             f"it did not prove the voter key of {self.peer}. Either a key change has not reached both nodes, or it is "
             "an impostor."
             if was_accepted
@@ -430,13 +442,54 @@ class _PeerStream:
             else:
                 queue.filled.clear()  # The event was set by the end of a previous stream.
 
-    def _log_state(self, problem: str) -> None:
-        """Log that the peer connection has opened or failed, without repeating the same failure."""
-        if not problem:
-            _log.info("connected to peer %s at %s", self.peer, self.address)
-        elif problem != self._problem:
-            _log.warning("no connection to peer %s at %s: %s", self.peer, self.address, problem)
+
+class _ConnectionLog:
+    """The log lines about the connection to one peer: one when it is lost, and one when it is back.
+
+    A faulty peer can open and close streams at will. Beyond the rate limit, lines are delayed and merged rather than
+    dropped, so that the last line always tells the current state.
+    """
+
+    def __init__(self, peer: str) -> None:
+        self._peer = peer
+        self._problem: str | None = None
+        """Why there is no connection. It is empty while there is one, and None before the first result."""
+        self._has_connected = False
+        self._message = ""
+        self._changes = 0
+        self._limiter = RateLimiter(1 / LOG_INTERVAL_SECONDS, LOG_BURST, LOG_INTERVAL_SECONDS)
+        self._loop = asyncio.get_running_loop()
+        self._silence = self._loop.call_later(SILENCE_SECONDS, self.record, f"no answer in {SILENCE_SECONDS:g} s")
+
+    def record(self, problem: str) -> None:
+        """Record that a stream has opened, if `problem` is empty, or why it has failed."""
+        # A peer that is down or starting fails in varying ways. Only a refusal, as of a wrong key, is news then.
+        if problem == self._problem or (
+            self._problem != "" and problem.startswith(("UNAVAILABLE", "CANCELLED", _NO_WELCOME))
+        ):
+            _log.debug("still no connection to %s: %s", self._peer, problem)
+            return
+        if problem:
+            self._message = f"{'lost the' if self._problem == '' else 'no'} connection to {self._peer}: {problem}"
+        else:
+            self._message = f"{'reconnected' if self._has_connected else 'connected'} to {self._peer}"
+            self._has_connected = True
+        self._silence.cancel()
         self._problem = problem
+        self._changes += 1
+        if self._changes == 1:
+            self._loop.call_later(self._limiter.reserve("", time.monotonic()), self._flush)
+
+    def close(self) -> None:
+        """Log any delayed line, and stop waiting for the peer's first answer."""
+        self._silence.cancel()
+        self._flush()
+
+    def _flush(self) -> None:
+        if self._changes:
+            merged = f"the connection changed {self._changes} times; now: " if self._changes > 1 else ""
+            _log.log(logging.WARNING if self._problem else logging.INFO, "%s%s", merged, self._message)
+            self._changes = 0
 
 
 async def _read_welcome(call: Any) -> tuple[int, bytes]:
@@ -455,7 +508,7 @@ async def _read_welcome(call: Any) -> tuple[int, bytes]:
 async def _describe_failure(call: Any, error: BaseException) -> str:
     """Return a description of why a stream ended, using the peer's error message if there is one."""
     if isinstance(error, TimeoutError):
-        return f"the peer did not accept the stream within {HELLO_SECONDS:g} s"
+        return _NO_WELCOME
     if isinstance(error, grpc.aio.AioRpcError):
         return _format_rpc_error(error)
     if call.done():

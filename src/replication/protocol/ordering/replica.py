@@ -167,6 +167,10 @@ class _View:
     """The coordinator's last PROPOSE, which this replica attaches to its TIMEOUT (§12)."""
     deferred: tuple[str, Proposed] | None = None
     """A proposed block that arrived before its parent was committed locally, with its sender."""
+    cause: str = "a new epoch began"
+    """Why the previous view ended. Like `complaint`, it only informs operators, and no rule depends on it."""
+    complaint: str = ""
+    """This replica's own reason to suspect the coordinator when it timed out, if it had one."""
 
 
 class Replica(Generic[E_]):
@@ -221,6 +225,7 @@ class Replica(Generic[E_]):
         self._times = BlockTimes()
         self._now_ms = 0
         self._floor_requested_ms = 0
+        self._view: _View
         self._reset_for_epoch(restored.base_height)
 
     # ----------------------------------------------------------------------------------------------------------- status
@@ -234,6 +239,11 @@ class Replica(Generic[E_]):
     def view(self) -> int:
         """The number of the current view."""
         return self._view.number
+
+    @property
+    def view_cause(self) -> str:
+        """Why this replica left its previous view, as a clause for operators that quotes no peer."""
+        return self._view.cause
 
     @property
     def coordinator(self) -> str:
@@ -1147,6 +1157,12 @@ class Replica(Generic[E_]):
 
         The TIMEOUT reports this replica's committed height and its lock.
         """
+        # The reason for distrust can quote the coordinator's block.
+        self._view.complaint = (
+            "the coordinator sent an invalid block or conflicting statements"
+            if self.pacemaker.distrust_reason
+            else self._reason_to_suspect()
+        )
         lock = self._current_lock()
         record = Timeout(
             self._cluster,
@@ -1251,7 +1267,10 @@ class Replica(Generic[E_]):
 
     def _enter_view(self, view: int, justification: TimeoutCertificate | None) -> None:
         """Enter a view (§6). The lock is kept, because a committed block must survive any number of failed views."""
+        cause = self._view.complaint or "other voters gave up on the coordinator"
+        cause = cause.replace("the coordinator", self.coordinator)  # A reader could think of the new coordinator.
         self._view = _View(view, justification)
+        self._view.cause = cause
         self._begin_round()
         self._safety.enter(justification)
         self.pacemaker.enter_view(self._now_ms, self.coordinator)
