@@ -95,8 +95,8 @@ def test_default_logs_of_killed_coordinator_tell_who_failed_who_took_over_and_wh
         counted = sum(map(int, re.findall(r"caught up on \d+ blocks? with (\d+) decision", log)))
         assert len(set(lines)) == len(lines)
         assert set(lines) <= expected
-        assert len(lines) + counted >= len(expected) - 10 * (path.stem == victim), "a kill can lose a block's lines"
         if path.stem != victim:
+            assert len(lines) + counted == len(expected)
             assert f"lost the connection to peer {victim}" in log
             assert f"reconnected to peer {victim}" in log
             assert re.search(rf"the coordinator changed from \S+ to {successor} in view \d+, because", log)

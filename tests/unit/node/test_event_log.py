@@ -183,12 +183,14 @@ def test_event_log_flood_is_counted_and_hides_no_other_event(node: Node, monkeyp
     logged = len(node.follow())
     assert logged <= 3
     node.ledger.decide()
+    node.ledger.decide("terminate", reject=True)
     node.ledger.change(Remove("m4"))
     node.replica.coordinator = "m2"
     assert [line.split(" with ")[0].split(":")[0] for line in node.follow()] == [
         "prop-0021 approved",
         "the coordinator changed from m1 to m2 in view 1, because it failed",
-        "prop-0022 removed m4",
+        "prop-0022 rejected",
+        "prop-0023 removed m4",
     ]
     left = 20 - logged
     assert node.follow(lag_ms=SUMMARY_MS) == [

@@ -122,7 +122,7 @@ class EventLog:
 
     def _log_decision(self, item: FinishedProposal, tally: Tally, now_ms: int) -> None:
         result = f"undecided ({tally.cause})" if item.decision is Decision.NO_QUORUM else tally.decision
-        # Each kind has its own limit, so that proposals that nobody approves cannot hide an approved one.
+        # Each kind has its own limit, so that a flood of rejected proposals cannot hide an approved one.
         kind = f"{item.action} {result}"
         if not self._limiter.try_acquire(kind, now_ms / 1000):
             self._left_out[kind] += 1
