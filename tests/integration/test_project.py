@@ -17,6 +17,7 @@ from typing import NoReturn
 
 import pytest
 from deploy import packages
+from packaging.version import Version
 from tests.support.environment import download_settings, program
 
 import agent_consensus
@@ -186,12 +187,14 @@ def test_client_wheel_has_at_most_three_dependencies_which_the_product_also_has(
     assert {name.partition(">=")[0] for name in client} <= {name.partition(">=")[0] for name in product}
 
 
-def test_generated_protobuf_version_matches_lower_bound() -> None:
-    # Generated code cannot be imported by a protobuf runtime that is older than its generator.
+def test_generator_versions_fit_lower_bounds() -> None:
+    # Generated code cannot be imported by a protobuf or grpcio that is older than its generator.
     floors = dict(re.findall(r"^([a-z-]+)>=([0-9.]+)", "\n".join(packages.declared("runtime")), re.M))
     generated = "".join(path.read_text() for path in (ROOT / "src/replication/v1").glob("*_pb2*.py"))
 
     assert set(re.findall(r"^# Protobuf Python Version: (.*)", generated, re.M)) == {floors["protobuf"]}
+    [generator] = set(re.findall(r"^GRPC_GENERATED_VERSION = '(.*)'", generated, re.M))
+    assert Version(generator) <= Version(floors["grpcio"])
 
 
 # ------------------------------------------------------------------------------ purity of the cores

@@ -1,1 +1,1 @@
-"""Generated messages of the protobuf package `replication.v1` (`make generate`). Do not edit."""
+"""Generated messages and service stubs of the protobuf package `replication.v1` (`make generate`). Do not edit."""

@@ -4,7 +4,7 @@ isort:skip_file
 The health and the membership of the cluster.
 
 Operators call this service to monitor the nodes and to reload a policy, usually through `acp` or the console.
-A change of membership is a governance proposal, so it goes through voting.proto.
+A change of membership is a governance proposal, which `ProposeRequest` in voting.proto describes.
 
 common.proto has the conventions of the API.
 """

@@ -145,7 +145,25 @@ Global___HoldAction: _TypeAlias = HoldAction  # noqa: Y015
 
 @_typing.final
 class ProposeRequest(_message.Message):
-    """A request to create a proposal."""
+    """A request to create a proposal.
+
+    To change the cluster itself, set `action` to "governance", `target` to the name that the change affects, if any, and
+    `evidence_json` to one of these objects. The cluster applies the change as soon as the voters approve it.
+
+    - `{"type": "remove", "id": NAME}` removes a voter, a pending voter or an executor.
+    - `{"type": "replace", "id": NAME, "voter": VOTER}` changes a voter's address, weight, name or key.
+    - `{"type": "add", "voter": VOTER}` adds a pending voter, which becomes a voter when its node has caught up.
+    - `{"type": "addexecutor", "executor": EXECUTOR}` adds an executor.
+    - `{"type": "updaterules", "rules": RULES}` replaces the voting rules.
+    - `{"type": "repairclock"}` lets block time go back to the voters' clocks.
+    - `{"type": "enrollapprover", "device": DEVICE}` enrolls an approver with one device.
+    - `{"type": "removeapprover", "approver": NAME}` removes an approver.
+
+    RULES has every voting rule, as `acp admin rules show --json` prints them. DEVICE is the signed `device` record that
+    records.md specifies. VOTER has the fields `id`, `address`, `weight`, `public_key` and `possession`, like a voter in
+    genesis.json, and EXECUTOR has `id`, `public_key` and `possession`. The last two fields are in base64. `possession`
+    is a signature by the new key, so new members normally use `acp join`, which has the issuer propose them.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -171,7 +189,7 @@ class ProposeRequest(_message.Message):
     restrict. Other actions may leave it empty.
     """
     evidence_json: _builtins.str
-    """The evidence, as a JSON object of at most 64 KiB. Empty for no evidence."""
+    """The evidence, as a JSON object of at most 64 KiB. Empty for no evidence. For the action "governance", the change."""
     window_ms: _builtins.int
     """The length of the voting window. Omit it to use the voting rules, or set 0 for no window. If the window is shorter
     than the one in the voting rules, a proposal whose outcome is not yet certain expires when the window ends.

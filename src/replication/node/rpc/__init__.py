@@ -7,6 +7,7 @@
 * `peer_service`: the handlers for messages and block requests from other nodes.
 * `status_list_service`: the status list, over gRPC and plain HTTP.
 * `policy_reload`: the replacement of the policy without a restart.
+* `reflection`: the lookup of symbols for tools such as grpcurl.
 * `local_listener`: the socket for callers on the node's own host.
 * `eviction`: the closing of incoming connections when too many are open.
 """

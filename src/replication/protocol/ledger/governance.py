@@ -102,7 +102,14 @@ def change_error(state: State, proposal: Proposal) -> str | None:
         if isinstance(change, Checkpoint) and change.height < (lowest := max(1, state.checkpoint_approval)):
             return f"the checkpoint at block {change.height} is out of date. The next one must include block {lowest}"
         apply_change(state.epoch, change, state.genesis.nonce)
-    except (MalformedError, ChangeError) as error:
+    except MalformedError as error:
+        # Without a cause, the JSON was parsed, but encoding the change again gave a different text.
+        problem = error.__cause__ or "a field is missing, or a value is not in its canonical form"
+        return (
+            f"the evidence is not a governance change: {problem!s:.200}. Write the change with all of its fields, such "
+            'as {"type": "remove", "id": "node-4"}. The gRPC reference lists every change under ProposeRequest'
+        )
+    except ChangeError as error:
         return str(error)
     except Exception as error:
         return f"the change was rejected because validating it raised {type(error).__name__}"
