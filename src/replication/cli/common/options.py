@@ -254,14 +254,22 @@ class ConnectionOptions:
         """Return the client configuration of a service that must not have more rights than a viewer.
 
         Raises:
-            CallerError: The options select a node directory, or a TLS certificate with another role.
+            CallerError: The options select a node directory, another role, or a directory without a viewer certificate.
         """
         from replication.protocol.crypto.pki import identity_from_certificate
 
-        fix = f"Give the {service} its own directory with a viewer certificate, and specify it with --dir DIR."
+        fix = (
+            f"Give the {service} its own directory: create a token with `acp admin issuer token viewer NAME`, pass it "
+            "to `acp join`, and specify the new directory with --dir DIR."
+        )
         if self.node_dir is not None:
             raise CallerError(f"The {service} cannot use {self.node_dir}, whose files can cast a vote. {fix}")
-        config = (self if self.role else replace(self, role="viewer")).client_config()
+        directory = self.directory
+        if directory and (directory / "genesis.json").is_file() and not (directory / "clients/viewer.crt").is_file():
+            raise CallerError(f"The {service} needs a viewer certificate, but {directory} has none. {fix}")
+        if self.role not in (None, "viewer"):
+            raise CallerError(f"The {service} runs only as a viewer, and not as {self.role}. Omit --role.")
+        config = replace(self, role="viewer").client_config()
         role = identity_from_certificate(config.certificate).role.value
         if role != "viewer":
             raise CallerError(f"The {service} cannot use {config.certificate_name}, which has the role {role}. {fix}")

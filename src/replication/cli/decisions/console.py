@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -115,7 +114,7 @@ def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, Co
         )
     if any(options.directory.glob("*/keys/signing.pem")):
         note("warning: This host has voter keys. In production, run a shared console on a separate host.")
-    return replace(options, role="viewer").client_config(), ConsoleDirectory(options.directory / DIRECTORY)
+    return options.viewer_config("shared console"), ConsoleDirectory(options.directory / DIRECTORY)
 
 
 def normalize_origin(value: str) -> str:
