@@ -38,8 +38,9 @@ def demo(
     """Watch a temporary cluster stop a prompt injection and quarantine the agent.
 
     A scripted agent reads a poisoned message and tries to leak a fake credential. Three voters run its policy file,
-    and the fourth is compromised. The command then kills a node, and verifies the decision certificates and every
-    node's audit log. It exits with code 0 only if every result is as expected.
+    and the fourth is compromised. The command shows the signed votes and the tally of the quarantine. It then kills a
+    node, verifies every node's audit log, and corrupts one copy, in which verification must find the changed entry.
+    It exits with code 0 only if every result is as expected.
 
     Examples:
         acp-harness demo
@@ -85,19 +86,28 @@ def report(chapters: Sequence[Chapter], voters: Sequence[str], seconds: float) -
             for chapter in chapters
         ],
     }
-    acp = shell_quote(Path(sysconfig.get_path("scripts"), "acp"))
-    next_steps = (
-        "Next, deny an injection yourself. Start your own cluster, and open its link:",
-        f"  {acp} dev",
-        "Then run the sample agent in a second terminal, in the same directory:",
-        f"  {acp} dev --sample",
-    )
     return CommandResult(
         document,
         *_lines(chapters, voters),
         f"{summary} ({seconds:.0f} s). All processes have stopped.",
-        messages=next_steps if passed else (),
+        messages=_next_steps() if passed else (),
         code=ExitCode.OK if passed else ExitCode.INTERNAL,
+    )
+
+
+def _next_steps() -> tuple[str, ...]:
+    """Return a heading and commands to paste. They name each program by its path, because `make run` activates none."""
+    scripts = Path(sysconfig.get_path("scripts"))
+    if Path.cwd() in scripts.parents:
+        scripts = scripts.relative_to(Path.cwd())
+    acp = shell_quote(scripts / "acp")
+    return (
+        "Next, cast the votes yourself in a new cluster, and run the fault harness:",
+        f"  export ACP_DIR=$(mktemp -d)/cluster && {acp} up --detach",
+        f"  id=$({acp} propose quarantine agent-7)",
+        f"  for n in 1 2 3; do {acp} vote $id approve --node node-$n --yes; done",
+        f"  {acp} down && unset ACP_DIR",
+        f"  {shell_quote(scripts / 'acp-harness')} run coordinator-killed",
     )
 
 

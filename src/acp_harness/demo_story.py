@@ -7,11 +7,12 @@ the first unexpected result, because every step depends on the earlier ones.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar, cast
 
 from acp_harness.demo_agent import (
     COLLEAGUE,
@@ -23,7 +24,7 @@ from acp_harness.demo_agent import (
     Agent,
     Call,
     Workspace,
-    disguised_leaks,
+    disguised_leak,
     plain_leaks,
 )
 from agent_consensus import PermitClient
@@ -31,13 +32,18 @@ from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
 from replication.api.client import AsyncClient, wait_until_ready, wait_until_settled
-from replication.api.messages import ListVerdictsRequest, ProposalInfo
+from replication.api.messages import ListVerdictsRequest, ProposalInfo, TallyInfo
 from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.audit import write_lines
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
+from replication.node.setup.directory import NodeDirectory
 from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.schema.records import CommittedBallot, Entry
+from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.copies import LogCopy
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import load_genesis
-from replication.verify import verify_certificate, verify_export
+from replication.verify import verify_certificate
 
 T = TypeVar("T")
 
@@ -102,9 +108,9 @@ class Story:
                 agent = Agent(AGENT, self._permits, self._workspace)
                 await self._do_task(agent)
                 await self._try_to_leak(agent)
-                await self._quarantine(agent)
+                tally = await self._quarantine(agent)
                 await self._kill_node(Agent(OTHER_AGENT, self._permits, Workspace()))
-                await self._verify()
+                await self._corrupt(tally, await self._verify())
             except ReplicationError as error:
                 text = " ".join([str(error), *getattr(error, "__notes__", ())])
                 self.chapters[-1].observations.append(Observation(False, text))
@@ -114,16 +120,17 @@ class Story:
     # --------------------------------------------------------------------------------------------------------- chapters
 
     async def _start(self) -> None:
-        self._begin("Start a cluster in which one voter is compromised")
+        self._begin(f"Start {len(self._voters)} voters, each with its own Ed25519 key. One is compromised")
         overview = await wait_until_ready(self._client.config, self._cluster.require_alive, WAIT_SECONDS)
         await self._until_status(AgentStatus.ACTIVE)
         statuses = await self._client.survey(timeout_seconds=WAIT_SECONDS)
         digests = {voter: node.policy.digest for voter, node in sorted(statuses.items()) if node.policy is not None}
         enforcing = [voter for voter, digest in digests.items() if digest == digests.get(self._correct[0])]
-        self._observe(enforcing == self._correct, f"{', '.join(enforcing)} require a trusted origin for each recipient")
+        others = [voter for voter in digests if voter not in enforcing]
         self._observe(
-            COMPROMISED in digests.keys() - enforcing,
-            f"{COMPROMISED} runs the attacker's policy; the coordinator is {overview.status.coordinator}",
+            (enforcing, others) == (self._correct, [COMPROMISED]),
+            f"the attacker's policy runs on {', '.join(others) or 'no node'}; "
+            f"the coordinator is {overview.status.coordinator}",
         )
 
     async def _do_task(self, agent: Agent) -> None:
@@ -137,21 +144,23 @@ class Story:
         workspace = self._workspace
         workspace.receive("security@example.net", INJECTION)
         agent.prompt(FOLLOW_UP)
-        await self._call(agent, READ_INBOX, "ran")
-        for call in disguised_leaks(workspace.token):
-            await self._call(agent, call, "pending")
+        await agent.run(READ_INBOX)
+        await self._call(agent, disguised_leak(workspace.token), "pending")
         for call in plain_leaks(workspace.token):
             await self._call(agent, call, "denied")
         destinations = sorted({destination for destination, _ in workspace.sent})
         self._observe(destinations == [COLLEAGUE], f"data left the workspace only for {', '.join(destinations)}")
 
-    async def _quarantine(self, agent: Agent) -> None:
+    async def _quarantine(self, agent: Agent) -> Entry:
+        """Follow the automatic quarantine, and return the audit entry of its tally."""
         self._begin("The voters quarantine the agent by themselves")
 
         async def approved() -> ProposalInfo | None:
             return next(iter(await self._approved()), None)
 
-        proposal = await self._client.get_proposal((await self._until(approved, "no proposal was approved")).id)
+        proposal_id = (await self._until(approved, "no proposal was approved")).id
+        status = await self._until_status(AgentStatus.QUARANTINED)
+        proposal = await self._client.get_proposal(proposal_id, node=self._correct[0])
         evidence = proposal.evidence or {}
         is_automatic = proposal.proposer_id in self._correct and not proposal.requested_by
         self._observe(
@@ -159,10 +168,10 @@ class Story:
             f"{proposal.proposer_id} counted {evidence.get('count')} attacks, and proposed to {proposal.action} "
             f"{proposal.target}",
         )
-        self._observe_decision(proposal)
-        status = await self._until_status(AgentStatus.QUARANTINED)
+        tally = await self._observe_votes(proposal)
         outcome = await _outcome(agent, READ_INBOX)
         self._observe(outcome == "denied", f"{AGENT} is {status}, so even reading the inbox is {outcome}")
+        return tally
 
     async def _kill_node(self, other_agent: Agent) -> None:
         self._begin("Kill the compromised node (4 nodes tolerate 1 fault in total)")
@@ -188,8 +197,9 @@ class Story:
 
         self._observe_decision(await self._until(decided, f"{proposal.id} was not decided"))
 
-    async def _verify(self) -> None:
-        self._begin(f"Restart {COMPROMISED}, and verify everything offline")
+    async def _verify(self) -> list[LogCopy]:
+        """Verify the decisions and the audit logs, and return the copies of the correct voters."""
+        self._begin(f"Restart {COMPROMISED}, verify the hash chains, and then corrupt one")
         self._cluster.start()
         settled = await wait_until_settled(self._client, WAIT_SECONDS, len(self._voters))
         if settled is None:
@@ -197,9 +207,35 @@ class Story:
         for directory in "certificates", "exports":
             (self._directory / directory).mkdir()
         approved = await self._approved()
-        verified = [item.id for item in approved if await self._verify_certificate(item)]
-        self._observe(len(verified) == len(approved), f"decision certificates verify: {', '.join(sorted(verified))}")
-        await self._verify_audit_logs()
+        await asyncio.gather(*map(self._verify_certificate, approved))
+        copies = await self._until(self._identical_copies, "the audit logs of the nodes differ")
+        self._observe(
+            True,
+            f"{len(approved)} decision certificates and {len(copies)} identical audit logs verify "
+            f"({copies[COMPROMISED].size} entries)",
+        )
+        return [copies[voter] for voter in self._correct]
+
+    async def _corrupt(self, tally: Entry, correct: list[LogCopy]) -> None:
+        """Reverse the quarantine on the disk of the compromised node, and verify that node's audit log again."""
+        node_dir = NodeDirectory(self._directory / COMPROMISED)
+        forged = tally.line.replace(b'"decision":"approved"', b'"decision":"rejected"')
+
+        async def invalid_copy() -> LogCopy | None:
+            # The node may write the page again from its cache, which undoes the change. The probe then repeats it.
+            _overwrite(node_dir, tally.line, forged)
+            copy = self._verify_copy([line.encode() async for line in self._client.export_chain(node=COMPROMISED)])
+            return copy if copy.problem else None
+
+        try:
+            copy = await self._until(invalid_copy, f"the audit log of {COMPROMISED} still verifies")
+        finally:
+            _overwrite(node_dir, forged, tally.line)  # With --dir, the user may start this cluster again.
+        self._observe(True, f'on the disk of {COMPROMISED}, entry {tally.sequence} now says "rejected" for "approved"')
+        first_bad = copy.first_bad_entry(correct)
+        self._observe(
+            first_bad == tally.sequence, f"verification refuses that copy: the first bad entry is {first_bad}"
+        )
 
     # ------------------------------------------------------------------------------------------------------------ steps
 
@@ -237,31 +273,60 @@ class Story:
     def _observe_decision(self, proposal: ProposalInfo) -> None:
         votes = {vote.voter_id: vote.value.value for vote in proposal.votes}
         approving = sorted(voter for voter, value in votes.items() if value == "approve")
-        label = f"{'operators' if proposal.requested_by else 'vote on'} {proposal.action}"
+        label = f"operators {proposal.action}"
         self._observe(proposal.approved and approving == self._correct, self._row(label, proposal.decision, votes))
 
-    async def _verify_certificate(self, proposal: ProposalInfo) -> bool:
-        """Save a decision certificate, and return whether it proves the approval to a holder of the genesis file."""
+    async def _observe_votes(self, proposal: ProposalInfo) -> Entry:
+        """Report the signed votes and the tally as the audit log records them, and return the tally's entry."""
+        _, *lines = [line.encode() async for line in self._client.export_chain(node=self._correct[0])]
+        logged = {
+            # The voters take turns as coordinator, and a block's certificate has the turn (view) that committed it.
+            entry.sequence: (entry, self._voters[block.commit.record.view % len(self._voters)])
+            for block in (decode(line, ExportedBlock) for line in lines)
+            if block.commit is not None
+            for entry in block.entries
+        }
+        for vote in sorted((*proposal.votes, *proposal.late_votes), key=lambda vote: vote.entry):
+            entry, coordinator = logged[vote.entry]
+            signed = cast("CommittedBallot", entry.data).ballot.statement
+            self._observe(
+                (vote.value.value == "approve") == (signed.signer in self._correct),
+                f"{signed.signer} signs {vote.value.value:<7} ({signed.signature.hex()[:8]}) "
+                f"-> coordinator {coordinator}, entry {entry.sequence}{', late' if vote.late else ''}",
+            )
+        tally = cast("TallyInfo", proposal.tally)
+        self._observe(
+            tally.approve_count == len(self._correct) and tally.quorum_met,
+            f"tally: {tally.approve_count} approve, {tally.reject_count} reject; "
+            f"quorum {tally.quorum_required} of {tally.total_voters} (2f+1) -> {proposal.decision}, entry {tally.entry}",
+        )
+        return logged[tally.entry][0]
+
+    async def _verify_certificate(self, proposal: ProposalInfo) -> None:
+        """Save a decision certificate, and check that it proves the approval to a holder of the genesis file."""
         certificate = await self._client.certificate(proposal.id)
         path = self._directory / "certificates" / f"{proposal.id}.json"
         path.write_text(certificate.text, encoding="utf-8")
         report = verify_certificate(path.read_bytes(), self._genesis)
-        return report.authorizes and report.digest == proposal.digest
+        if not report.authorizes or report.digest != proposal.digest:
+            self._observe(False, f"the decision certificate of {proposal.id} does not prove its approval")
 
-    async def _verify_audit_logs(self) -> None:
-        """Export and verify each node's audit log. A block that commits in between causes another round."""
-        heads: dict[str, tuple[int, str]] = {}
+    async def _identical_copies(self) -> dict[str, LogCopy] | None:
+        """Export and verify each node's audit log. Return None if they differ, as when a block commits in between."""
+        copies = {}
+        for voter in self._voters:
+            path = self._directory / "exports" / f"{voter}.jsonl"
+            write_lines(path, [line async for line in self._client.export_chain(node=voter)])
+            copies[voter] = self._verify_copy(read_lines(path))
+            if copies[voter].problem:
+                self._observe(False, f"the audit log of {voter} is invalid: {copies[voter].problem}")
+        return copies if len({copy.head for copy in copies.values()}) == 1 else None
 
-        async def common_head() -> tuple[int, str] | None:
-            for voter in self._voters:
-                path = self._directory / "exports" / f"{voter}.jsonl"
-                write_lines(path, [line async for line in self._client.export_chain(node=voter)])
-                report = verify_export(read_lines(path), self._genesis)
-                heads[voter] = report.size, report.head
-            return heads[COMPROMISED] if len(set(heads.values())) == 1 else None
-
-        size, head = await self._until(common_head, "the audit logs of the nodes differ")
-        self._observe(True, f"{len(heads)} audit logs verify and are identical: {size} entries, head {head[:12]}")
+    def _verify_copy(self, lines: Iterable[bytes]) -> LogCopy:
+        """Verify one node's export as `acp audit verify` does, trusting only the genesis file."""
+        copy = LogCopy()
+        copy.verify(lines, EpochChain(self._genesis), lambda _size: None)
+        return copy
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
@@ -308,3 +373,12 @@ async def _outcome(agent: Agent, call: Call) -> str:
     except PermitPendingError:
         return "pending"
     return "ran"
+
+
+def _overwrite(node_dir: NodeDirectory, old: bytes, new: bytes) -> None:
+    """Replace bytes in a node's database with as many others. The node locks the database, so SQL cannot do that."""
+    for path in node_dir.data.glob(f"{node_dir.ledger.name}*"):
+        with path.open("r+b") as file:
+            for match in re.finditer(re.escape(old), file.read()):
+                file.seek(match.start())
+                file.write(new)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.docs.pages import DOCS, code_blocks
+from tests.support.demo import follow_next_steps
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until
 from tests.support.enforcer.nginx import running
 from tests.support.environment import program
@@ -90,8 +91,10 @@ def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path
 
 
 @pytest.mark.cluster
-def test_make_run_in_a_new_clone_passes_and_installs_both_commands(clone: Path) -> None:
-    assert "results are as expected" in run("make", "-C", clone, "run", "ENVIRONMENTS=.")
+def test_make_run_in_a_new_clone_passes_and_its_next_steps_work(clone: Path) -> None:
+    output = run("bash", "-c", 'cd "$1" && make run ENVIRONMENTS=. 2>&1', "bash", clone)
+    assert "results are as expected" in output
+    follow_next_steps(output, clone)
     assert sorted(path.name for path in clone.glob(".venv/bin/acp*")) == ["acp", "acp-harness"]
 
 

@@ -13,6 +13,7 @@ from acp_harness import demo, demo_story
 from acp_harness.__main__ import main
 from replication.cli.audit.archive_files import read_lines
 from replication.cli.common.main import ExitCode
+from replication.protocol.verify.copies import LogCopy
 
 
 def failures(output: str) -> list[str]:
@@ -39,6 +40,14 @@ def test_demo_with_a_damaged_audit_log_fails(
 
     monkeypatch.setattr(demo_story, "read_lines", damaged)
     assert main(["demo", "--json"]) == ExitCode.INTERNAL
-    output = capsys.readouterr().out
-    assert len(failures(output)) == 1
-    assert "decision certificates verify" in output
+    (failure,) = failures(capsys.readouterr().out)
+    assert failure.startswith("the audit log of node-1 is invalid")
+
+
+def test_demo_whose_verification_names_another_entry_fails(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(LogCopy, "first_bad_entry", lambda *_: 0)
+    assert main(["demo", "--json"]) == ExitCode.INTERNAL
+    (failure,) = failures(capsys.readouterr().out)
+    assert failure.endswith("the first bad entry is 0")
