@@ -297,8 +297,8 @@ class Story:
         tally = cast("TallyInfo", proposal.tally)
         self._observe(
             tally.approve_count == len(self._correct) and tally.quorum_met,
-            f"tally: {tally.approve_count} approve, {tally.reject_count} reject; "
-            f"quorum {tally.quorum_required} of {tally.total_voters} (2f+1) -> {proposal.decision}, entry {tally.entry}",
+            f"tally: {tally.approve_count} approve, {tally.reject_count} reject; quorum {tally.quorum_required} "
+            f"of {tally.total_voters} (2f+1) -> {proposal.decision}, entry {tally.entry}",
         )
         return logged[tally.entry][0]
 
