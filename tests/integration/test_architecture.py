@@ -22,6 +22,8 @@ SHARED_NAMES = {
     *("Proposal", "Vote"),
     # What the agents' client receives from its sidecar, and the cluster's form of it
     *("Gate", "GateResult", "Hold", "PendingCall", "Permit", "Restriction"),
+    # The node's implementation of a gRPC service, and the class that protoc generates for its clients
+    "PermitService",
 }
 """The names that two classes have, because each pair is one concept on both sides of a public interface."""
 

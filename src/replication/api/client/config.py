@@ -363,7 +363,7 @@ def _certificate_path(clients: Path, role: str) -> Path:
     if (role or None) not in (None, *available) or not available:
         problem = f"{clients} has no certificate{f' for {role}' if role else ''}"
         raise ConnectionSettingsError(
-            f"{problem}, only for {', '.join(available)}. Get one with acp join, or use another role."
+            f"{problem}. Get one with acp join. The directory has these roles: {', '.join(available)}."
             if available
             else f"{problem}. Join the cluster with acp join, or specify a node directory on this host with --node-dir."
         )
