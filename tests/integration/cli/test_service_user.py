@@ -58,6 +58,7 @@ def enable(units: str) -> None:
         (ALL_UNITS, f"admin certs revoke {NODE[1]} name:alice", NODE),
         ("acp-console acp-sidecar", "status", CONSOLE),
         ("acp-sidecar", "doctor", SIDECAR),
+        ("", "service notify --config notify.toml --test", ("acp-notify", "/var/lib/acp-notify/viewer")),
         ("acp-executor@e", "proposal list", ("acp-executor", "/var/lib/acp-executor/e")),
         ("acp-node@node-1 acp-node@node-2", f"status --node-dir {NODE[1]}", NODE),
         ("acp-node@node-1 acp-node@node-2 acp-console", "status", None),

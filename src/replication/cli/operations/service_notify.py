@@ -10,7 +10,9 @@ from replication._util.files import read_private, require_safe_parents
 from replication._util.host.systemd import notify_ready
 from replication._util.logs import configure_logging
 from replication._util.toml import read_toml
+from replication.admin.hosts.host_services import VIEWERS
 from replication.api.client import AsyncClient, ClientConfig
+from replication.cli.common.host_service import switch_to_owner
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, require_extra
 from replication.cli.common.output import CommandResult, note
@@ -39,6 +41,8 @@ def notify(
         acp service notify --config notify.toml --test
     """
     require_extra("notify", "apprise")
+    if test and options.directory is None:  # The test precedes the join, so no unit is enabled yet.
+        switch_to_owner(VIEWERS["notify"].directory)
     if config is None:
         if options.directory is None:
             raise CallerError(
