@@ -118,6 +118,16 @@ def test_named_files_reach_the_command_and_only_its_output_returns(
     assert (Path("one/a").read_text(), Path(".bashrc").exists()) == ("one/a", False)
 
 
+def test_scratch_directory_is_unlisted_and_keeps_a_files_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (key := tmp_path / "exposed.key").touch()
+    key.chmod(0o604)
+
+    def command(device: Path) -> None:
+        assert [path.stat().st_mode & 0o777 for path in (device, Path(), Path(".."))] == [0o604, 0o700, 0o711]
+
+    assert continue_as(monkeypatch, command, device=key) == 0
+
+
 def test_failed_command_keeps_the_previous_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "audit.jsonl"
     file.write_text("previous")
