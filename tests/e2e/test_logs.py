@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 
+from replication.errors import RemoteError
+
 pytestmark = pytest.mark.cluster
 
 PRIVATE = "words-of-the-proposer"
@@ -27,6 +29,9 @@ def test_default_logs_tell_who_failed_who_took_over_and_what_was_decided(tmp_pat
 
     with provisioned_cluster(tmp_path / "cluster", approving=True) as cluster:
         decide("before", *cluster.ids)
+        with cluster.client() as client, pytest.raises(RemoteError, match=PRIVATE):
+            client.propose("governance", "node-4", {"type": PRIVATE}, node="node-1")
+        wait_for_line("VotingService.Propose from", "node-1")
         assert not any(re.search(r"level=(warning|error)", cluster.log(node)) for node in cluster.ids)
 
         failed = cluster.coordinator()

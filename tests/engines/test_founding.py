@@ -167,6 +167,22 @@ def test_lost_node_is_restored_by_root(cluster: Founded) -> None:
     wait_until_healthy(cluster.nodes)
 
 
+def test_backup_guide_repairs_a_database_and_moves_nothing_as_root(cluster: Founded) -> None:
+    node = cluster.nodes[2]
+    directory = "/var/lib/acp/node-3"
+    variables = {"NAME": "node-3", "DIR": directory, "BACKUPS": "/var/backups/acp"}
+    guide = Guide("operate/backup.md", {"On the node's host": [node]}, env=variables)
+    node.write("/root/passphrase", "example backup passphrase\n", 0o600)
+    guide.run("Back up a node")
+
+    node.run(f"mkdir /etc/marker; runuser -u acp -- ln -s /etc/marker {directory}.damaged")
+    guide.run("Repair a damaged database", check=False)
+    assert node.output("ls /etc/marker") == ""
+    node.run(f"rm {directory}.damaged")
+    guide.run("Repair a damaged database")
+    wait_until_healthy(cluster.nodes)
+
+
 def test_services_guide_adds_a_policy_the_console_and_an_agent(cluster: Founded) -> None:
     admin = cluster.admin  # It also serves as the agent host, to save a host.
     titles = {"On the issuer's host": [admin], "On the agent host": [admin], "On each voter's host": cluster.nodes}

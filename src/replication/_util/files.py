@@ -76,8 +76,8 @@ def atomic_write(
 ) -> Iterator[BinaryIO]:
     """Yield a file that atomically and durably replaces `path` if the `with` block ends without an error.
 
-    A device or pipe is written directly, so that root cannot replace /dev/null by accident. With `private`, the file
-    gets mode 0600.
+    A device or pipe is written directly, so that root cannot replace /dev/null or /dev/stdout by accident. With
+    `private`, the file gets mode 0600.
 
     Raises:
         OperatorError: The directory is missing, full or not writable. The error has the class `error_class`.
@@ -86,7 +86,7 @@ def atomic_write(
     temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
     mode = _PRIVATE_MODE if private else 0o666  # The umask restricts this further.
     try:
-        if target.exists() and not target.is_file():
+        if target.exists() and (not target.is_file() or target.parent == Path("/dev")):
             # O_NONBLOCK makes a pipe without a reader fail instead of hanging.
             descriptor = os.open(target, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             os.set_blocking(descriptor, True)

@@ -142,6 +142,17 @@ def test_root_does_not_follow_a_link_in_place_of_the_output(tmp_path: Path, monk
     assert not (tmp_path / "out").exists()
 
 
+def test_root_replaces_a_link_that_appears_at_the_destination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "marker").write_text("marker")
+
+    def command(output: Path) -> None:
+        output.write_text("export")
+        (tmp_path / "out").symlink_to(tmp_path / "marker")
+
+    assert continue_as(monkeypatch, command, output=tmp_path / "out") == 0
+    assert [(tmp_path / name).read_text() for name in ("marker", "out")] == ["marker", "export"]
+
+
 def test_root_leaves_a_path_that_a_service_controls_to_that_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,12 +163,16 @@ def test_root_leaves_a_path_that_a_service_controls_to_that_service(
 
 
 BECOME = """
-import fcntl, os, subprocess, sys, termios
+import ctypes, fcntl, os, subprocess, sys, termios
+from replication._util.host.linux import SYS_KEYCTL
 from replication._util.host.privileges import become
 os.setsid()
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+keyctl = lambda *arguments: ctypes.CDLL(None).syscall(SYS_KEYCTL, *arguments)
+keyring = keyctl(1, None)  # Join a session keyring, as a login does.
 if os.fork() == 0:
     become("nobody")
+    assert keyring < 0 or keyctl(0, ctypes.c_long(-3), 0) != keyring, "root's session keyring is still attached"
     spy = "for fd in 0 1 2; do test -t $fd && exit 1; done; (true </dev/tty) && exit 2; exit ${SECRET:-0}"
     os._exit(subprocess.call(["sh", "-c", spy]) or 4 * (not (sys.stdin.isatty() and sys.stderr.isatty())))
 sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
@@ -165,7 +180,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 
 
 @pytest.mark.external
-def test_become_keeps_the_terminal_and_the_variables_from_its_programs(not_run: Callable[[str], NoReturn]) -> None:
+def test_become_keeps_terminal_variables_and_keyring_from_its_programs(not_run: Callable[[str], NoReturn]) -> None:
     if os.geteuid() != 0:
         not_run("changing the user needs root")
     master, slave = os.openpty()

@@ -66,6 +66,10 @@ SYSTEMCTL: Final = f"""#!/bin/sh
 # Usage: systemctl start|stop|restart|enable UNIT@NAME
 exec {sys.executable} -m tests.support.admin.deployment systemctl "$1" "$2"
 """
+SYSTEMD_RUN: Final = """#!/bin/sh
+# Usage: systemd-run --wait --uid USER COMMAND...
+shift 3 && exec "$@"
+"""
 
 
 class Target(StrEnum):
@@ -196,8 +200,9 @@ class Hosts:
         self.directory = directory
         self.networks = Namespaces([*NODES, EXECUTOR])
         (directory / "bin").mkdir()
-        (directory / "bin" / "systemctl").write_text(SYSTEMCTL, encoding="utf-8")
-        (directory / "bin" / "systemctl").chmod(0o755)
+        for name, script in {"systemctl": SYSTEMCTL, "systemd-run": SYSTEMD_RUN}.items():
+            (directory / "bin" / name).write_text(script, encoding="utf-8")
+            (directory / "bin" / name).chmod(0o755)
         for host in (CA_HOST, CLIENT_HOST, *NODES, EXECUTOR):
             self.create(host)
         self.services: list[subprocess.Popen[bytes]] = []
@@ -547,7 +552,7 @@ def archive(operator: Operator) -> None:
     for _ in range(64):  # These proposals take between a third and three quarters of the node's share.
         operator.client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1, node="node-1")
     wait_until(lambda: b"deleted the archived" in (node / "service.log").read_bytes(), "node-1 has deleted the blocks")
-    operator.follow("backup.md: Copy archives to other storage", "node-1", ARCHIVES="archives")
+    operator.follow("backup.md: Copy archives to other storage", "node-1", BACKUPS="storage")
 
 
 def change_voting_rules(operator: Operator) -> None:

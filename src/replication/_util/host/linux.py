@@ -1,4 +1,4 @@
-"""Features of Linux that `os` lacks if Python was built for an old C library, as conda's builds are."""
+"""Features of Linux that `os` lacks, always or if Python was built for an old C library, as conda's builds are."""
 
 from __future__ import annotations
 
@@ -10,3 +10,11 @@ O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
 
 PR_SET_PDEATHSIG: Final = 1
 """The option of prctl(2) that sends a process a signal when its parent ends."""
+
+SYS_KEYCTL: Final = {"x86_64": 250, "i686": 288, "armv7l": 311, "ppc64le": 271, "s390x": 280}.get(
+    os.uname().machine, 219
+)
+"""The number of keyctl(2), for which the C library has no function. Newer architectures, such as arm64, share 219."""
+
+KEYCTL_JOIN_SESSION_KEYRING: Final = 1
+"""The operation of keyctl(2) that, without a name, gives a process a new and empty session keyring."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import pwd
@@ -13,10 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from replication._util.host.linux import KEYCTL_JOIN_SESSION_KEYRING, SYS_KEYCTL
 from replication.errors import OperatorError
 
 _KEPT_VARIABLE: Final = re.compile(
-    r"(?:ACP|GRPC|LC|SSL_CERT)_(?!.*TOKEN).*|(?i:(?:https?|no)_proxy)|COLORTERM|COLUMNS|LANG|NO_COLOR|PATH|TERM|TZ"
+    r"(?:ACP|GRPC|LC|SSL_CERT)_(?!.*TOKEN).*|COLORTERM|COLUMNS|LANG|NO_COLOR|PATH|TERM|TZ"
 )
 """The environment variables that survive a change of user. Root's other variables may hold secrets."""
 
@@ -26,7 +28,7 @@ def become(user: str, directory: Path = Path("/")) -> None:
 
     Linux does not let that user trace a process that has changed its user ID, so this process can keep using root's
     terminal. A program that it executes, such as a policy's worker, has no such protection, and therefore inherits
-    neither the terminal nor root's environment.
+    neither the terminal nor root's environment and keyring.
 
     Raises:
         OperatorError: The user does not exist.
@@ -43,6 +45,7 @@ def become(user: str, directory: Path = Path("/")) -> None:
     os.setgroups([])
     os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
     os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
+    ctypes.CDLL(None).syscall(SYS_KEYCTL, KEYCTL_JOIN_SESSION_KEYRING, None)  # It fails only where keyrings do.
     kept = {name: value for name, value in os.environ.items() if _KEPT_VARIABLE.fullmatch(name)}
     os.environ.clear()
     os.environ.update(kept, HOME=account.pw_dir, USER=user, LOGNAME=user)

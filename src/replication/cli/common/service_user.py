@@ -1,9 +1,9 @@
 """Running the rest of root's command as the user of a service, with the files that the operator has named.
 
 That user cannot enter the operator's working directory. Root therefore copies each input file to a scratch directory,
-in which the command runs, and afterward copies the output file back. The service itself cannot find that directory,
-because its name is random and its parent cannot be listed. Directories and growing files stay where they are, so the
-service's user needs access to those.
+in which the command runs, and afterward copies the output file back. The scratch directory has a random name in a
+parent that cannot be listed, so the service learns of it only through a policy that the command loads. Directories,
+policies and growing files stay where they are, so the service's user needs access to those.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.files import resolve_steps
+from replication._util.files import atomic_write, resolve_steps
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
 from replication.cli.common.host_service import USERS
@@ -70,7 +70,8 @@ class _Scratch:
         if name == OUTPUT:
             self.outputs[copy] = value
         if name != OUTPUT or value.exists():  # An empty file stands for an output that a command may refuse to replace.
-            _copy(Path(os.devnull) if name == OUTPUT else value, copy)
+            with (Path(os.devnull) if name == OUTPUT else value).open("rb") as reader, copy.open("wb") as writer:
+                shutil.copyfileobj(reader, writer)  # Unlike copyfile, it also reads a pipe, such as /dev/stdin.
             shutil.copymode(value, copy)  # A key file that others can read is still refused.
             shutil.chown(copy, self._user)
         return Path(copy.name)
@@ -84,13 +85,13 @@ class _Scratch:
         """Copy what the command has written to the places that the operator has named."""
         for copy, target in self.outputs.items():
             if copy.exists() and copy.stat().st_size:
-                _copy(copy, target, os.O_NOFOLLOW)
-
-
-def _copy(source: Path, target: Path, flags: int = 0) -> None:
-    """Copy a file's content. Unlike `shutil.copyfile`, this also accepts pipes, such as /dev/stdin."""
-    with os.fdopen(os.open(source, os.O_RDONLY | flags), "rb") as reader, target.open("wb") as writer:
-        shutil.copyfileobj(reader, writer)
+                with (
+                    os.fdopen(os.open(copy, os.O_RDONLY | os.O_NOFOLLOW), "rb") as reader,
+                    atomic_write(target) as file,
+                ):
+                    shutil.copyfileobj(reader, file)
+                if Path(copy.name) != target:  # The command's own messages have only the name.
+                    note(f"Moved {copy.name} to {target}.")
 
 
 def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -> int:

@@ -196,8 +196,11 @@ class RpcMetrics:
         if not _log.isEnabledFor(level):
             return
         if self._log_limiter.try_acquire(account, time.monotonic()):
-            # The error for a malformed request can quote the request, and thus the arguments of a tool call.
-            may_quote = status == "INVALID_ARGUMENT" and name.startswith("PermitService.")
+            # The error for a malformed request or a refused proposal can quote arguments or evidence.
+            may_quote = status == "INVALID_ARGUMENT" or (name, status) == (
+                "VotingService.Propose",
+                "FAILED_PRECONDITION",
+            )
             text = f"{status}: {context.details()}" if status not in ("OK", "CANCELLED") and not may_quote else status
             _log.log(level, "%s from %s finished in %d ms: %s", name, caller, seconds * 1000, text)
 
