@@ -114,6 +114,7 @@ def test_sudo_runs_daily_commands_with_files_in_a_private_directory(cluster: Fou
         sudo acp admin rules propose rules.toml
         echo '{"score": 0.97}' > evidence.json
         sudo acp show $(sudo acp propose terminate agent-8 --evidence @evidence.json) | grep 0.97
+        echo first > log; sudo acp audit export -o /dev/stdout >> log; test "$(head -n 1 log)" = first -a -L /dev/stdout
         echo 'example backup passphrase' > passphrase
         sudo acp node backup /var/backups/acp/first.backup --passphrase-file passphrase
     """

@@ -88,7 +88,7 @@ def atomic_write(
     try:
         if target.exists() and (not target.is_file() or target.parent == Path("/dev")):
             # O_NONBLOCK makes a pipe without a reader fail instead of hanging.
-            descriptor = os.open(target, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            descriptor = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_CLOEXEC)
             os.set_blocking(descriptor, True)
             with os.fdopen(descriptor, "wb") as file:
                 yield file

@@ -153,13 +153,26 @@ def test_root_replaces_a_link_that_appears_at_the_destination(tmp_path: Path, mo
     assert [(tmp_path / name).read_text() for name in ("marker", "out")] == ["marker", "export"]
 
 
-def test_root_leaves_a_path_that_a_service_controls_to_that_service(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("relation", "mode", "is_left"),
+    [
+        ("owner", 0o700, True),
+        ("group", 0o770, True),
+        ("other", 0o707, True),
+        ("group", 0o750, False),
+        ("other", 0o770, False),
+        ("other", 0o1777, False),
+    ],
+)
+def test_root_leaves_a_path_that_a_service_can_redirect_to_that_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, relation: str, mode: int, is_left: bool
 ) -> None:
-    monkeypatch.setattr(service_user, "USERS", [USER])
+    uid, gid = os.geteuid() if relation == "owner" else 54321, os.getegid() if relation == "group" else 54321
+    monkeypatch.setattr(pwd, "getpwall", lambda: [pwd.struct_passwd(("acp", "", uid, gid, "", "", ""))])
+    tmp_path.chmod(mode)
     (file := tmp_path / "file").touch()
     assert continue_as(monkeypatch, lambda file: file.write_text("in place"), file=file) == 0
-    assert file.read_text() == "in place"
+    assert bool(file.read_text()) == is_left
 
 
 BECOME = """

@@ -40,12 +40,13 @@ def become(user: str, directory: Path = Path("/")) -> None:
     # Disable core dumps. The new user could cause one with SIGABRT, and read what this process loaded as root.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _hide_terminal()
+    # Root creates the empty keyring, because the new user could make the call fail by filling its own key quota.
+    ctypes.CDLL(None).syscall(SYS_KEYCTL, KEYCTL_JOIN_SESSION_KEYRING, None)
     os.chdir(directory)
     os.umask(0o077)
     os.setgroups([])
     os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
     os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
-    ctypes.CDLL(None).syscall(SYS_KEYCTL, KEYCTL_JOIN_SESSION_KEYRING, None)  # It fails only where keyrings do.
     kept = {name: value for name, value in os.environ.items() if _KEPT_VARIABLE.fullmatch(name)}
     os.environ.clear()
     os.environ.update(kept, HOME=account.pw_dir, USER=user, LOGNAME=user)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
+import stat
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -49,7 +50,7 @@ class _Scratch:
         self.outputs: dict[Path, Path] = {}
         self.uncopied: list[Path] = []
         self._user = user
-        self._service_ids = {account.pw_uid for account in pwd.getpwall() if account.pw_name in USERS}
+        self._services = [account for account in pwd.getpwall() if account.pw_name in USERS]
 
     def translate(self, name: str, value: Any) -> Any:
         """Return the value of a parameter that has the same meaning in this directory."""
@@ -57,7 +58,7 @@ class _Scratch:
             return [self.translate(name, item) for item in value]
         if isinstance(value, str) and name in INPUTS:
             file = value.removeprefix("@")  # as in --evidence @FILE
-            is_file = os.path.isfile(file)  # noqa: PTH113  # Unlike pathlib, it accepts a name that is too long.
+            is_file = os.path.exists(file)  # noqa: PTH110  # Unlike pathlib, it accepts a name that is too long.
             return value.removesuffix(file) + str(self.translate(name, Path(file))) if is_file else value
         if not isinstance(value, Path):
             return value
@@ -77,9 +78,9 @@ class _Scratch:
         return Path(copy.name)
 
     def _is_controlled_by_service(self, path: Path) -> bool:
-        """Return whether a service owns a link or a directory on the way, and could redirect root to any file."""
-        steps = (step for step in resolve_steps(path) if step.is_symlink() or step.is_dir())
-        return any(step.lstat().st_uid in self._service_ids for step in steps)
+        """Return whether a service can change a link or a directory on the way, and so redirect root to any file."""
+        steps = [step.lstat() for step in resolve_steps(path) if step.is_symlink() or step.is_dir()]
+        return any(_can_change(service, step) for service in self._services for step in steps)
 
     def deliver(self) -> None:
         """Copy what the command has written to the places that the operator has named."""
@@ -92,6 +93,13 @@ class _Scratch:
                     shutil.copyfileobj(reader, file)
                 if Path(copy.name) != target:  # The command's own messages have only the name.
                     note(f"Moved {copy.name} to {target}.")
+
+
+def _can_change(account: pwd.struct_passwd, status: os.stat_result) -> bool:
+    """Return whether a user owns a link or a directory, or can replace other users' entries in the directory."""
+    write_bits = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid == account.pw_gid else 0)
+    is_shared = stat.S_ISDIR(status.st_mode) and status.st_mode & write_bits and not status.st_mode & stat.S_ISVTX
+    return status.st_uid == account.pw_uid or bool(is_shared)
 
 
 def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -> int:
