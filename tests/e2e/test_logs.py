@@ -19,6 +19,10 @@ def test_default_logs_tell_who_failed_who_took_over_and_what_was_decided(tmp_pat
     def wait_for_line(pattern: str, *nodes: str) -> None:
         until(lambda: all(re.search(pattern, cluster.log(node)) for node in nodes), f"{nodes} log {pattern}")
 
+    def warnings(node: str) -> list[str]:
+        """Return a node's warnings and errors, except the one about this machine's limit on open files."""
+        return re.findall(r"level=(?:warning|error) (?!.*the open-file limit).*", cluster.log(node))
+
     def decide(agent: str, *nodes: str) -> None:
         with cluster.client() as client:
             evidence = {PRIVATE: PRIVATE}
@@ -32,7 +36,7 @@ def test_default_logs_tell_who_failed_who_took_over_and_what_was_decided(tmp_pat
         with cluster.client() as client, pytest.raises(RemoteError, match=PRIVATE):
             client.propose("governance", "node-4", {"type": PRIVATE}, node="node-1")
         wait_for_line("VotingService.Propose from", "node-1")
-        assert not any(re.search(r"level=(warning|error)", cluster.log(node)) for node in cluster.ids)
+        assert [line for node in cluster.ids for line in warnings(node)] == []
 
         failed = cluster.coordinator()
         others = [node for node in cluster.ids if node != failed]
@@ -52,5 +56,5 @@ def test_default_logs_tell_who_failed_who_took_over_and_what_was_decided(tmp_pat
             log = cluster.log(node)
             agents = ["before", "after"] if node == failed else ["before", "during", "after"]
             assert re.findall(r'quarantine (\w+)"', log) == agents
-            assert log.count("level=warning") == (node != failed)
+            assert len(warnings(node)) == (node != failed)
             assert PRIVATE not in log

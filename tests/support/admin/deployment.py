@@ -67,8 +67,8 @@ SYSTEMCTL: Final = f"""#!/bin/sh
 exec {sys.executable} -m tests.support.admin.deployment systemctl "$1" "$2"
 """
 SYSTEMD_RUN: Final = """#!/bin/sh
-# Usage: systemd-run --wait --uid USER COMMAND...
-shift 3 && exec "$@"
+# Usage: systemd-run --wait --uid USER -- COMMAND...
+shift 4 && exec "$@"
 """
 
 

@@ -21,7 +21,6 @@ from replication._util.files import atomic_write, resolve_steps
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
 from replication.cli.common.host_service import USERS
-from replication.cli.common.main import ExitCode
 from replication.cli.common.output import note
 from replication.cli.common.signals import exit_code_of, forwarding_signals
 
@@ -119,7 +118,7 @@ def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -
             code = exit_code_of(child, user)
         scratch.deliver()
         outside = [str(path) for path in scratch.uncopied if not path.is_relative_to(STATE_DIR / user)]
-        if code == ExitCode.OPERATOR and outside:
+        if code == 8 and outside:  # ExitCode.OPERATOR, whose module imports this one
             note(f"The command ran as the user {user}, which needs access to {' and '.join(outside)}.")
         return code
     finally:

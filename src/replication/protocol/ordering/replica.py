@@ -170,7 +170,7 @@ class _View:
     cause: str = "a new epoch began"
     """Why the previous view ended. Like `complaint`, it only informs operators, and no rule depends on it."""
     complaint: str = ""
-    """This replica's own reason to suspect the coordinator when it timed out, if it had one."""
+    """This replica's own reason to suspect the coordinator at its last check, if it had one."""
 
 
 class Replica(Generic[E_]):
@@ -1060,7 +1060,8 @@ class Replica(Generic[E_]):
                 self.pacemaker.record_complaint(self._now_ms)
                 self._send(None, self._safety.state.timeout)
             return
-        if not self._reason_to_suspect():
+        self._view.complaint = self._reason_to_suspect()
+        if not self._view.complaint:
             return
         if is_resend_due or not self.pacemaker.has_suspected(self.voter, self.view):
             self.pacemaker.record_complaint(self._now_ms)
@@ -1157,12 +1158,6 @@ class Replica(Generic[E_]):
 
         The TIMEOUT reports this replica's committed height and its lock.
         """
-        # The reason for distrust can quote the coordinator's block.
-        self._view.complaint = (
-            "the coordinator sent an invalid block or conflicting statements"
-            if self.pacemaker.distrust_reason
-            else self._reason_to_suspect()
-        )
         lock = self._current_lock()
         record = Timeout(
             self._cluster,
@@ -1267,7 +1262,11 @@ class Replica(Generic[E_]):
 
     def _enter_view(self, view: int, justification: TimeoutCertificate | None) -> None:
         """Enter a view (§6). The lock is kept, because a committed block must survive any number of failed views."""
-        cause = self._view.complaint or "other voters gave up on the coordinator"
+        cause = (
+            "the coordinator sent an invalid block or conflicting statements"  # The reason itself can quote the block.
+            if self.pacemaker.distrust_reason
+            else self._view.complaint or "other voters gave up on the coordinator"
+        )
         cause = cause.replace("the coordinator", self.coordinator)  # A reader could think of the new coordinator.
         self._view = _View(view, justification)
         self._view.cause = cause
