@@ -224,7 +224,7 @@ def test_proxy_returns_the_reason_for_a_denial_to_the_model(cluster: Cluster, st
 def test_proxy_without_a_slot_tells_the_model_to_retry(sidecar: RunningSidecar, start_proxy: StartProxy) -> None:
     proxy = start_proxy("--wait", "600")
     token = sidecar.token(proxy.agent)
-    fill_slots(PermitClient(sidecar.address, token), proxy.agent)
+    fill_slots(PermitClient(sidecar.address, token), proxy.agent, at_once=140)
     refused = proxy.request("tools/call", name="pay", arguments=RISKY)
     assert (outcome(refused), proxy.call(SMALL)) == ("denied", "ran")
     assert "retry later" in str(refused)

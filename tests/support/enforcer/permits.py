@@ -173,15 +173,23 @@ def running_sidecar(cluster: Cluster | Path, *options: str, address: str = "") -
         process.wait(30)
 
 
-def fill_slots(permits: PermitClient, agent: str) -> None:
-    """Use the 128 slots of an agent of the bank, with more simultaneous calls than that."""
+def fill_slots(permits: PermitClient, agent: str, at_once: int = 20) -> None:
+    """Use the 128 slots of an agent of the bank with 140 calls, in batches of `at_once` simultaneous calls.
 
-    async def request_all() -> list[object]:
-        calls = (permits.apermit(agent, "pay", {"amount": 3000 + number}, wait=False) for number in range(140))
+    The last batch competes for too few slots. A large batch needs a machine that is not busy with other suites,
+    because the sidecar withdraws a call that the voters have not proposed within `SUBMISSION_SECONDS`.
+    """
+
+    async def request(amounts: range) -> list[object]:
+        calls = (permits.apermit(agent, "pay", {"amount": amount}, wait=False) for amount in amounts)
         return list(await asyncio.gather(*calls, return_exceptions=True))
 
-    results = asyncio.run(request_all())
-    assert Counter(map(type, results)) == {PermitPendingError: 128, ReviewExpiredError: 12}
+    amounts = range(3000, 3140)
+    results: list[object] = []
+    for first in range(0, len(amounts), at_once):
+        results += asyncio.run(request(amounts[first : first + at_once]))
+    outcomes = Counter(map(type, results))
+    assert outcomes == {PermitPendingError: 128, ReviewExpiredError: 12}, outcomes
     assert all(result.proposal_id for result in results if isinstance(result, PermitPendingError))
 
 
