@@ -154,7 +154,7 @@ def test_600_simultaneous_calls_with_one_signal_all_get_permits(node: Node, agen
     with node.start("calls.js", [call("protect", agent, {"amount": number}) for number in range(600)]) as program:
         results = zip(range(600), program.result(), strict=True)
         wrong = [result for number, result in results if result != {"ran": {"amount": number}}]
-        assert not wrong, wrong[0]  # A comparison of the whole lists would take minutes to explain.
+        assert not wrong, str(wrong[0])  # A comparison of the whole lists would take minutes to explain.
         assert program.log.read_text() == ""
 
 
