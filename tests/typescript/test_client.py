@@ -158,6 +158,20 @@ def test_600_simultaneous_calls_with_one_signal_all_get_permits(node: Node, agen
         assert program.log.read_text() == ""
 
 
+@pytest.mark.parametrize(("stalls", "outcome"), [(1, "allowed"), (2, "PERMIT_UNAVAILABLE")])
+@pytest.mark.parametrize("is_tcp", [False, True], ids=["unix", "tcp"])
+def test_request_that_the_sidecar_stopped_waiting_for_is_repeated_once(
+    project: Path, cluster: Cluster, sockets: Path, agent: str, is_tcp: bool, stalls: int, outcome: str
+) -> None:
+    path = sockets / f"{agent}.sock"
+    with running_sidecar(cluster, "--agent", agent, address="" if is_tcp else f"unix:{path}") as sidecar:
+        host, _, port = sidecar.address.partition(":")
+        endpoint = {"host": host, "port": port} if is_tcp else {"path": str(path)}
+        request = {"agent": agent, "args": SMALL, "stalls": stalls, "endpoint": endpoint}
+        result = Node(project, sidecar.address).result("stall.js", request)
+    assert result.get("code", "allowed") == outcome
+
+
 def test_client_finds_nearest_development_cluster_even_if_stopped(
     node: Node, agent: str, tmp_path: Path, sockets: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -70,7 +70,7 @@ export class Sidecar {
     const timer = setTimeout(() => stop.abort(new Error(`no response in ${timeoutSeconds} s`)), 1000 * timeoutSeconds);
     const forget = onAbort(signal, () => stop.abort());
     try {
-      const response = await respond(options, body, stop.signal);
+      const response = await deliver(options, body, stop.signal);
       return { status: response.statusCode ?? 0, body: parseObject(await read(response)) };
     } catch (error) {
       signal?.throwIfAborted();
@@ -162,6 +162,27 @@ function onAbort(signal: AbortSignal | undefined, listener: () => void): () => v
   const derived = signal && AbortSignal.any([signal]);
   derived?.addEventListener("abort", listener);
   return () => derived?.removeEventListener("abort", listener);
+}
+
+/**
+ * Send a request, and repeat it once if the sidecar had stopped waiting for it (RFC 9110, section 15.5.9).
+ *
+ * A busy event loop can let seconds pass between connecting and sending. The sidecar then responds with status 408 and
+ * closes the connection, so the write can fail before that status is read. In both cases, it has not seen the request.
+ */
+async function deliver(options: RequestOptions, body: string | undefined, signal: AbortSignal): Promise<IncomingMessage> {
+  try {
+    const response = await respond(options, body, signal);
+    if (response.statusCode !== 408) {
+      return response;
+    }
+    response.destroy();
+  } catch (error) {
+    if (!(isObject(error) && error.code === "EPIPE" && error.syscall === "write")) {
+      throw error;
+    }
+  }
+  return await respond(options, body, signal);
 }
 
 async function respond(options: RequestOptions, body: string | undefined, signal: AbortSignal): Promise<IncomingMessage> {
