@@ -14,13 +14,14 @@ from replication.errors import (
 class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
     """This host has no usable status list, so its gates block all agents.
 
-    The status list is missing, too old or dated in the future, or it could not be written.
+    The status list is missing, too old or dated in the future, it could not be written, or the cluster was rolled back.
 
     Check that `acp sidecar` (or `acp up`) is running and can write to its directory, and that the host's clock
-    is correct. The exception's `cause` attribute is "missing", "stale", "ahead" or "unwritable".
+    is correct. After a rollback, run `acp node restore`. The exception's `cause` attribute is "missing", "stale",
+    "ahead", "unwritable" or "rollback".
     """
 
-    CAUSES: Final = ("missing", "stale", "ahead", "unwritable")
+    CAUSES: Final = ("missing", "stale", "ahead", "unwritable", "rollback")
 
     def __init__(self, cause: str, message: str) -> None:
         super().__init__(message)

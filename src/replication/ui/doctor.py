@@ -45,7 +45,7 @@ from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.config import genesis_of
 from replication.api.client.status import merge
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
-from replication.enforcer.gate.cache import age_seconds, require_fresh
+from replication.enforcer.gate.cache import age_seconds
 from replication.enforcer.gate.sources import NodeSource, StatusListSource
 from replication.enforcer.gate.sync import Progress, StatusListSync
 from replication.enforcer.permits.transport import verdict_seconds
@@ -191,7 +191,8 @@ async def pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, 
         report = await sync.pull(Progress(source))
     finally:
         await source.reset()
-    require_fresh(report)
+    if problem := sync.problem():
+        raise problem
     return age_seconds(report), report.epoch.rules.max_status_list_age_ms / 1000
 
 

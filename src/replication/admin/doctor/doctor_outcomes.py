@@ -68,9 +68,10 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: i
 
 def unusable_status_list(source: str, error: ReplicationError, advice: str) -> DoctorFinding:
     """Return the finding for a source whose status list a gate rejects with `error`."""
-    if isinstance(error, StatusListUnusableError) and error.cause == "ahead":
+    if isinstance(error, StatusListUnusableError) and error.cause in ("ahead", "rollback"):
         problem, _, fix = str(error).partition(". ")
-        message = f"block time is ahead of the clock, so gates block all agents: {problem}"
+        cause = "block time is ahead of the clock, so " * (error.cause == "ahead")
+        message = f"{cause}gates block all agents: {problem}"
         return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.")
     message = f"gates that use only this source are blocking all agents: {error}"
     return DoctorFinding(Severity.CRITICAL, source, message, advice)

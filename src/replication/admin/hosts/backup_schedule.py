@@ -30,6 +30,12 @@ _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _log = logging.getLogger(__name__)
 
 
+def next_name(name: str) -> str:
+    """Return the file name for a complete backup that is created now, in the same series as the backup `name`."""
+    series = re.sub(r"(-\d{8}T\d{6}Z)?(\.data|\.keys)?\.backup$", "", name)
+    return f"{series}-{dt.datetime.now(dt.UTC):{_STAMP}}.backup"
+
+
 @dataclass(frozen=True, slots=True)
 class BackupSeries:
     """The backups of one voter and one kind in a directory. Other files are never deleted.

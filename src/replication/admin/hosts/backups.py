@@ -13,7 +13,7 @@ If the node is running, the blocks are fetched through its local socket, so that
 
 **A backup never contains the signing state.** A stale signing state would let the voter contradict statements that it
 signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new
-incarnation, and signs again only after its rejoin is committed.
+incarnation, and signs again only after its rejoin is committed. The only voter commits its own (see `only_voter`).
 
 **A restore pins no key**, because the operator may have unpinned a stolen key since the backup. The backup's settings
 lack the pins, which it lists separately.
@@ -28,6 +28,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import datetime as dt
+import glob
 import json
 import os
 import secrets
@@ -45,7 +46,16 @@ import grpc
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import Number, TaggedStruct, decode, encode
 from replication._util.errors import ConfigError, MalformedError
-from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
+from replication._util.files import (
+    atomic_write,
+    locked_directory,
+    read_file,
+    seal,
+    sync_directory,
+    unseal,
+    write_file,
+    write_private,
+)
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.errors import BackupError
@@ -64,7 +74,13 @@ from replication.node.setup.config import (
     read_config,
     read_identity,
 )
-from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, check_node_dir, open_node_dir
+from replication.node.setup.directory import (
+    CheckedNodeDirectory,
+    NodeDirectory,
+    check_node_dir,
+    open_node_dir,
+    take_lock,
+)
 from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
 from replication.node.storage.database import Store, Write
@@ -110,6 +126,23 @@ class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     height: Number
     created_ms: Number
     checkpoint: Number = 0
+
+
+class Draft(NamedTuple):
+    """A restore that has changed nothing yet: its verified database, and the backup's files by relative path."""
+
+    database: Path
+    genesis: Genesis
+    node_dir: NodeDirectory
+    files: dict[str, str]
+
+    def locate(self, file: Path) -> Path:
+        """Return a file of the node directory, or a temporary copy if only the backup has it."""
+        text = self.files.get(str(file.relative_to(self.node_dir.path)))
+        if text is None or file.exists():
+            return file
+        write_private(copy := self.database.with_name(file.name), text.encode())
+        return copy
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,13 +241,25 @@ def copy_archives(source: Path, target: Path) -> list[Path]:
     return copies
 
 
-def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:
+def require_no_database(draft: Draft) -> None:
+    """Raise `BackupError` if a restore would replace a database."""
+    if draft.node_dir.ledger.exists():
+        raise BackupError(
+            f"{draft.node_dir.path} already has a database, which may be newer than the backup. If the database is "
+            f"damaged, move {draft.node_dir.data} elsewhere and try again."
+        )
+
+
+def restore(
+    file: Path, path: Path, passphrase: Callable[[], str], complete: Callable[[Draft], None] = require_no_database
+) -> RestoredNodeDirectory:
     """Restore a whole node directory from a backup, or only the database if the other files still exist.
 
     Args:
         file: The backup file.
         path: The node directory to create or complete.
         passphrase: A function that returns the passphrase. It is called only if the node directory is missing files.
+        complete: A function that can refuse or extend the verified database, before the node directory is changed.
 
     Raises:
         KeyFileError: The passphrase is wrong, or the encrypted files were modified.
@@ -222,17 +267,12 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
             genesis file.
     """
     node_dir = NodeDirectory(path)
-    if node_dir.ledger.exists():
-        raise BackupError(
-            f"{path} already has a database, which may be newer than the backup. If the database is damaged, "
-            f"move {node_dir.data} elsewhere and try again."
-        )
     with _opened(file) as (stream, line, encrypted):
         header, genesis = _parse_header(file, line)
         missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
         files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
         pins = json.loads(files.pop(_PINS, "{}"))
-        address = _restore(file, stream, genesis, header, node_dir, files)
+        address = _restore(file, stream, genesis, header, node_dir, files, complete)
     # A setting that this release has retired is one more problem to report, beside the pins and the other warnings.
     config = read_identity(node_dir.config)
     with contextlib.suppress(ConfigError):
@@ -369,6 +409,7 @@ def _restore(
     header: _BackupHeader,
     node_dir: NodeDirectory,
     files: dict[str, str],
+    complete: Callable[[Draft], None],
 ) -> str | None:
     """Restore a node's database and any missing files, and return the node's address as a voter.
 
@@ -376,10 +417,19 @@ def _restore(
     """
     if node_dir.genesis.exists() and load_genesis(node_dir.genesis).raw != genesis.raw:
         raise BackupError(f"{node_dir.path} and the backup {file} belong to different clusters. Nothing was changed.")
-    parent = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)
-    with TemporaryDirectory(prefix=".restore.", dir=parent) as directory:
-        draft = Path(directory) / "ledger.db"
+    parents = (node_dir.data, node_dir.path, node_dir.path.parent)
+    prefix = f".restore.{node_dir.path.name}."
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(locked_directory(node_dir.path.parent))
+        if node_dir.ledger.exists():
+            stack.callback(os.close, take_lock(node_dir))
+        # A killed restore can leave signed blocks, which must not outlive the restore that replaces them.
+        for leftover in (item for parent in parents for item in parent.glob(f"{glob.escape(prefix)}{'?' * 8}")):
+            shutil.rmtree(leftover)
+        parent = next(filter(Path.exists, parents), node_dir.path.parent)
+        draft = Path(stack.enter_context(TemporaryDirectory(prefix=prefix, dir=parent))) / "ledger.db"
         epoch = _replay(file, stream, genesis, header, draft)
+        complete(Draft(draft, genesis, node_dir, files))
         for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
             subdirectory.mkdir(mode=0o700, exist_ok=True)
         # config.toml is last, so that an interrupted restore can be repeated.
@@ -390,6 +440,7 @@ def _restore(
                 write_private(path, text.encode("utf-8"))
         voter = epoch.get(read_identity(node_dir.config).id)
         draft.replace(node_dir.ledger)
+        sync_directory(node_dir.data)
     return None if voter is None else voter.address
 
 

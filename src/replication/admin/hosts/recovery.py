@@ -6,8 +6,10 @@ so one source that knows of a membership change exposes a history that retired k
 
 from __future__ import annotations
 
+import datetime as dt
 import itertools
 import shutil
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -24,7 +26,7 @@ from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
 from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import ReplicationError
 from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import genesis_header
+from replication.node.storage.database import Store, genesis_header
 from replication.node.storage.proofs import epoch_proofs, export_lines
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.records import Header
@@ -76,6 +78,12 @@ class RecoverySource:
         A clock can be wrong, so the time only breaks ties between sources with the same epoch and height.
         """
         return self.header.epoch, self.header.height, self.time_ms
+
+    @property
+    def age(self) -> str:
+        """The time since `time_ms` as text, which is "unknown" if the source has no block or a clock was wrong."""
+        seconds = round(time.time() - self.time_ms / 1000)
+        return str(dt.timedelta(seconds=seconds)) if self.time_ms and seconds >= 0 else "unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,13 +150,12 @@ def _prepare(
     log = genesis_header(genesis)
     for path in (part for given in paths for part in _parts(given)):
         if (path / HEAD_FILE).exists():
-            with _refusing(path):
-                sources.append(_read_status_list(path, genesis))
+            sources.append(read_status_list(path, genesis))
         else:
             sources.append(_read_log(path, genesis, draft, log.height))
             log = max(log, sources[-1].header, key=lambda header: header.height)
     sources.sort(key=lambda source: source.rank, reverse=True)
-    epochs = _merge_epochs(sources, paths, genesis)
+    epochs = merge_epochs(sources, paths, genesis)
     if pin and pin not in epochs.pins:
         raise RecoveryError(f"The sources do not lead to --epoch {pin:.100}. They are outdated or forged. Add another.")
     _check_sources(sources, epochs)
@@ -202,25 +209,32 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
         backup = scratch / f"{path.name}.backup"
         back_up(path, backup, None)
     with replayed(backup, genesis, scratch / "ledger.db") as store:
-        header, _ = store.head()
-        epochs = EpochChain(genesis)
-        epochs.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
-        contents = (read_bucket(bucket.text) for bucket in store.state.status_list.walk())
-        items = [item for content in contents if not isinstance(content, Split) for item in content]
-        if header.height > exported_height:
+        source = read_store(path, store)
+        if source.header.height > exported_height:
             with atomic_write(draft / OLD_LOG_FILE, RecoveryError, private=True) as stream:
                 stream.writelines(export_lines(store))
     shutil.rmtree(scratch)
+    return source
+
+
+def read_store(path: Path, store: Store) -> RecoverySource:
+    """Return the content of an open database that came from `path`."""
+    header, _ = store.head()
+    epochs = EpochChain(store.genesis)
+    epochs.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
+    items = list(store.state.status_list.items())
     return RecoverySource(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
 
 
-def _read_status_list(path: Path, genesis: Genesis) -> RecoverySource:
+def read_status_list(path: Path, genesis: Genesis) -> RecoverySource:
+    """Return the content of a status list directory, or raise `RecoveryError` if it fails verification."""
     cache = StatusListCache(path)
-    head = read_head(cache.read(HEAD_FILE))
-    epochs = EpochChain.read(cache.read(file_name("epochs", head.epochs)), genesis)
-    report = verify_head(head, epochs)
-    items = list(_items(cache, read_digests(cache.read(file_name("digests", report.root)))))
-    header = genesis_header(genesis) if head.commit is None else head.commit.record.header
+    with _refusing(path):
+        head = read_head(cache.read(HEAD_FILE))
+        epochs = EpochChain.read(cache.read(file_name("epochs", head.epochs)), genesis)
+        report = verify_head(head, epochs)
+        items = list(_items(cache, read_digests(cache.read(file_name("digests", report.root)))))
+    header = report.header or genesis_header(genesis)
     time_ms = report.time_ms or header.time_ms  # A list that a clock repair has voided still has the right holds.
     return RecoverySource(path, epochs, header, time_ms, items, has_log=False)
 
@@ -237,7 +251,7 @@ def _items(cache: StatusListCache, digests: Iterable[str]) -> Iterator[Item]:
             yield from content
 
 
-def _merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genesis: Genesis) -> EpochChain:
+def merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genesis: Genesis) -> EpochChain:
     """Return all epochs that any source proves, and raise `RecoveryError` if two proofs conflict."""
     chains = [(source.path, source.epochs) for source in sources]
     for directory in sorted(filter(Path.is_dir, {*paths, *(source.path for source in sources)})):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -29,7 +27,7 @@ from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.status_list import PendingAction
 from replication.protocol.verify.genesis_file import load_genesis
-from replication.ui.text.recovery import RELEASE_COMMAND
+from replication.ui.text.recovery import release_command
 
 
 def recover(
@@ -65,7 +63,7 @@ def recover(
         "digest": recovery.digest,
         "source": prepared.sources[0].path,
         "time_ms": prepared.sources[0].time_ms,
-        "release_command": RELEASE_COMMAND,
+        "release_command": release_command(),
         **msgspec.json.decode(file.read_bytes()),
     }
     approvers = [(approver.name, [device.label for device in approver.devices]) for approver in predecessor.approvers]
@@ -95,16 +93,9 @@ def _trusted_genesis(sources: Sequence[Path], file: Path | None, cluster_id: str
     return genesis
 
 
-def _age(source: RecoverySource) -> str:
-    seconds = round(time.time() - source.time_ms / 1000)
-    if not source.time_ms or seconds < 0:
-        return "unknown"  # The source has no block, or a clock was wrong.
-    return str(dt.timedelta(seconds=seconds))
-
-
 def _source_row(source: RecoverySource) -> Sequence[object]:
     content = "audit log" if source.has_log else "status list"
-    return str(source.path), content, source.header.epoch, source.header.height, _age(source)
+    return str(source.path), content, source.header.epoch, source.header.height, source.age
 
 
 def _hold_rows(predecessor: Predecessor) -> Iterator[Sequence[object]]:
@@ -117,7 +108,7 @@ def _hold_rows(predecessor: Predecessor) -> Iterator[Sequence[object]]:
 def _next_steps(prepared: PreparedRecovery, file: Path) -> Iterator[str]:
     newest = prepared.sources[0]
     predecessor = prepared.recovery.predecessor
-    yield f"The holds and approvers are from {newest.path} (age {_age(newest)}). Any later decision is lost."
+    yield f"The holds and approvers are from {newest.path} (age {newest.age}). Any later decision is lost."
     if predecessor.list_height > predecessor.log_height:
         yield f"The old audit log lacks blocks {predecessor.log_height + 1} to {predecessor.list_height}."
     for item in newest.items:
@@ -125,4 +116,4 @@ def _next_steps(prepared: PreparedRecovery, file: Path) -> Iterator[str]:
             yield f"warning: {item.proposal_id} ({item.action} {item.target!a}) will no longer be executed."
     yield f"Recovery digest: {prepared.recovery.digest}"
     yield f"Stop the old nodes. Then found the successor with the option --recovery {shell_quote(file)}"
-    yield f"The successor sends every call to review, until its voters approve: {RELEASE_COMMAND}"
+    yield f"The successor sends every call to review, until its voters approve: {release_command()}"

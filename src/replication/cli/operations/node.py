@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated, Literal, NoReturn
 
 import typer
@@ -17,17 +19,19 @@ from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
-from replication.admin.hosts import backups
-from replication.admin.hosts.backup_schedule import BackupSeries
+from replication.admin.hosts import backups, only_voter
+from replication.admin.hosts.backup_schedule import BackupSeries, next_name
 from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import reject_options, require_node_dir
-from replication.cli.common.output import CommandResult
+from replication.cli.common.output import CommandResult, confirm, is_interactive
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.storage.archives import DEFAULT_DIRECTORY
+from replication.protocol.schema.status_list import Approver, PendingAction, key_of
+from replication.ui.text.recovery import release_command
 
 NodeDirOption = Annotated[
     Path | None,
@@ -188,19 +192,42 @@ def _run_schedule(
     raise typer.Exit
 
 
+def _new_backup(ctx: typer.Context, output: Path | None) -> Path:
+    """Return --output or its default. It must be known before the command starts again as a service's user."""
+    file = Path(ctx.params.get("file") or "restored")
+    return output or file.with_name(next_name(file.name))
+
+
 def restore(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to restore.")],
     ctx: typer.Context,
+    file: Annotated[
+        Path | None,
+        typer.Argument(metavar="[FILE]", help="Backup file to restore. A snapshot needs none.", is_eager=True),
+    ] = None,
     node_dir: NodeDirOption = None,
+    gate: Annotated[
+        list[Path] | None,
+        "Status list directory of an agent host, from which the only voter takes newer holds. Can be repeated.",
+        "DIR",
+    ] = None,
+    yes: Annotated[bool, "Restore the only voter without --gate. No voter may have joined since the copy."] = False,
+    output: Annotated[
+        Path | None,
+        typer.Option(help="New backup of the only voter. Default: a new file beside FILE.", callback=_new_backup),
+    ] = None,
     settings_dir: Annotated[
         Path | None, "Directory to which only the settings file and the policy files are restored.", "DIR"
     ] = None,
     passphrase_file: PassphraseOption = None,
 ) -> CommandResult:
-    """Restore a node directory or its database from a backup.
+    """Restore a node from a backup, or repair the only voter after a disk snapshot.
 
     A backup does not contain the messages that the node signed after the backup was created. To avoid signing
     conflicting messages, the restored node runs as an observer until the other voters readmit it.
+
+    The only voter readmits itself. The command continues the newer of the backup's audit log and the node's own,
+    commits the holds that only the --gate directories have, voids all approvals and grants, and sends every call to
+    review until you end that restriction. It then takes a new backup. An interrupted restore can be repeated.
 
     No pinned key is restored. The command prints how to pin the keys again.
 
@@ -208,17 +235,55 @@ def restore(
 
     Examples:
         acp node restore node-1.backup --node-dir cluster/node-1
+        acp node restore node-1.backup --node-dir cluster/node-1 --gate /var/lib/acp-gate
         acp node restore node-1.backup --settings-dir /etc/acp/node-1
     """
-    if settings_dir is not None:
-        source = ctx.get_parameter_source("node_dir")
-        is_entered = source is not None and source.name == "COMMANDLINE"
-        reject_options("--settings-dir restores no node directory", node_dir=node_dir if is_entered else None)
+    sources = {name: ctx.get_parameter_source(name) for name in ("node_dir", "gate", "yes", "output")}
+    entered = {name: True for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
+    if settings_dir is not None and file is not None:
+        reject_options("--settings-dir restores no node directory", **entered)
         return _restore_settings(file, settings_dir, passphrase_file)
+    reject_options("no backup file is specified", settings_dir=settings_dir)
     node_dir = require_node_dir(node_dir)
-    if all(path.exists() for path in NodeDirectory(node_dir).required):
-        reject_options(f"{node_dir} has its keys, and only the database is restored", passphrase_file=passphrase_file)
-    restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
+    has_keys = all(path.exists() for path in NodeDirectory(node_dir).required)
+    passphrase = cache(lambda: _passphrase(passphrase_file, new=has_keys))
+    new_backup = _new_backup(ctx, output)
+    repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []
+
+    def complete(draft: backups.Draft) -> None:
+        if (voter := only_voter.examine(draft, gate or ())) is None:
+            backups.require_no_database(draft)
+            entered.pop("node_dir", None)
+            unused = {"passphrase_file": passphrase_file if has_keys else None}
+            reject_options("the other voters readmit this node", **entered)
+            reject_options(f"{node_dir} has its keys, and only the database is restored", **unused)
+            return
+        if not (gate or yes):
+            _confirm_without_gate(voter)
+        if new_backup.exists() or not os.access(new_backup.parent, os.W_OK):
+            raise CallerError(f"The restore ends with a new backup, but cannot create {new_backup}. Use --output FILE.")
+        passphrase()
+        repairs.append((voter, voter.repair()))
+
+    if file is None and not NodeDirectory(node_dir).ledger.exists():
+        raise CallerError(f"{node_dir} has no database to repair. Specify the backup file to restore.")
+    with TemporaryDirectory() as scratch:
+        if file is None:  # Any database is newer than a backup without blocks.
+            backups.back_up(node_dir, file := Path(scratch, "empty.backup"), None, with_audit_log=False)
+        restored = backups.restore(file, node_dir, passphrase, complete)
+    height = restored.height
+    repair_fields: dict[str, object] = {}
+    readmission = ["The node signs nothing until a commit quorum of the other voters has readmitted it."]
+    for voter, repair in repairs:
+        backups.back_up(node_dir, new_backup, passphrase())
+        height = voter.log.header.height
+        release = release_command(repair.seen)
+        repair_fields = {"backup": new_backup, "holds": repair.holds, "seen": repair.seen, "release_command": release}
+        readmission = [
+            *_describe_losses(voter, repair),
+            f"Saved a new backup to {new_backup}. Keep it with the others, which can no longer be restored.",
+            f"Every call goes to review. When you have repeated the lost decisions, approve: {release}",
+        ]
     cluster = restored.genesis.cluster
     name = restored.voter_id
     age_warnings = (
@@ -233,15 +298,16 @@ def restore(
         {
             "cluster_id": cluster,
             "id": name,
-            "height": restored.height,
+            "height": height,
             "created": restored.created.isoformat(),
             "includes_keys": restored.includes_keys,
             "address": restored.address,
             "problems": restored.problems,
             "unpinned": restored.unpinned,
+            **repair_fields,
         },
         messages=(
-            (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {restored.height}."),
+            (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {height}."),
             *(age_warnings if restored.includes_keys else ()),
             *_pin_commands(restored.unpinned, str(node_dir)),
             (
@@ -254,10 +320,39 @@ def restore(
                 f"Make sure that no other node is running as {name}, then start its systemd unit, or run: acp node run "
                 f"--node-dir {shell_quote(node_dir)}"
             ),
-            "The node signs nothing until a commit quorum of the other voters has readmitted it.",
-            "If too few other voters exist, as in a cluster of one, pass the backup to 'acp admin recover' instead.",
+            *readmission,
         ),
     )
+
+
+def _confirm_without_gate(voter: only_voter.OnlyVoter) -> None:
+    risk = (
+        f"{voter.name} was the only voter at block {voter.log.header.height}. If voters have joined since then, this "
+        "restore forks the cluster. Without --gate, it also frees every agent that was stopped since then."
+    )
+    if not is_interactive():
+        raise CallerError(f"{risk} Specify an agent host's status list with --gate DIR, or confirm with --yes.")
+    confirm("Is it still the only voter?", risk)
+
+
+def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> Iterator[str]:
+    """Say what the restore of the only voter has saved, and what its operator has to repeat."""
+    yield (
+        f"Everything after block {voter.log.header.height} is lost, including spending under limits, releases, and "
+        "removals of approvers and devices. All approvals, grants and open proposals have ended."
+    )
+    for source in voter.sources:
+        if not source.has_log:
+            yield f"Read the holds of {source.path}, from block {source.header.height} (age {source.age})."
+    for hold in repair.holds:
+        yield f"  Kept the hold {hold.proposal_id}: {hold.action} {hold.target}"
+    for item in sorted({*voter.log.items} ^ {*voter.sources[-1].items}, key=key_of):
+        if isinstance(item, Approver) and item in voter.log.items:
+            yield f"warning: the approver {item.name} was removed or has changed devices since then. Repeat that."
+        elif isinstance(item, PendingAction) and item.action != "terminate" and item not in voter.log.items:
+            yield f"warning: {item.proposal_id} ({item.action} {item.target!a}) will no longer be executed."
+    for item in repair.pending_actions:
+        yield f"warning: executors will run {item.proposal_id} ({item.action} {item.target!a}), possibly again."
 
 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:

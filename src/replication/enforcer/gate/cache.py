@@ -16,7 +16,14 @@ from typing import Final
 
 from replication._util.host.descriptors import file_version, opened, try_lock
 from replication.enforcer.errors import StatusListLockedError, StatusListUnusableError
-from replication.protocol.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
+from replication.protocol.verify.status_list import (
+    HEAD_FILE,
+    IMMUTABLE_FILE,
+    StatusListReport,
+    check_file,
+    file_name,
+    max_bytes,
+)
 
 KEEP_SECONDS: Final = 3600
 """The time for which a file is kept after the head file stops referring to it.
@@ -70,6 +77,18 @@ def ahead_error(seconds: float) -> StatusListUnusableError:
         "ahead",
         f"the status list is {seconds:.0f} s ahead of this host's clock. Correct the clocks of this host and of the "
         f"nodes. If the problem remains, {fix}",
+    )
+
+
+def rollback_error(kept: StatusListReport) -> StatusListUnusableError:
+    """Return the error of a host that has seen a rollback. Its first sentence is followed by the fix."""
+    if kept.epoch.n == 1:
+        fix = "Stop the node, and run `acp node restore --gate DIR` with a copy of this host's status list directory"
+    else:
+        fix = "Propose the lost holds again, and then run `acp admin repair-clock`"
+    return StatusListUnusableError(
+        "rollback",
+        f"the cluster was rolled back, as by a disk snapshot, and has lost decisions up to block {kept.height}. {fix}",
     )
 
 
@@ -130,6 +149,19 @@ class StatusListCache:
             ) from error
         return raw if name == HEAD_FILE else check_file(name, raw)
 
+    def is_rolled_back(self, report: StatusListReport) -> bool:
+        """Return whether this host has recorded a rollback of the history to which a status list belongs."""
+        return os.path.lexists(self.path / file_name("rollback", report.history))
+
+    def record_rollback(self, report: StatusListReport, evidence: bytes) -> None:
+        """Keep the head file that proves a rollback, which closes the gates until the cluster begins a new history.
+
+        Raises:
+            OSError: A write failed.
+        """
+        self._replace(file_name("rollback", report.history), evidence)
+        self._replace(HEAD_FILE, self.read(HEAD_FILE))  # Gates watch only this file.
+
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Create the directory if necessary, and hold its writer lock.
@@ -181,9 +213,9 @@ class StatusListCache:
         with draft.open("xb") as file:
             os.fchmod(file.fileno(), 0o644)
             file.write(raw)
-            # The record of retired keys must survive a power failure. All other files are verified when they are read,
-            # and can be fetched again.
-            if name.startswith("epochs"):
+            # The records of retired keys and of a rollback must survive a power failure. All other files are verified
+            # when they are read, and can be fetched again.
+            if name.startswith(("epochs", "rollback")):
                 file.flush()
                 os.fsync(file.fileno())
         draft.replace(self.path / name)

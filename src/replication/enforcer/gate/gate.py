@@ -15,7 +15,7 @@ from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication._util.grouping import group_by_key
 from replication._util.host.descriptors import file_version
-from replication.enforcer.gate.cache import StatusListCache, age_seconds, preference, require_fresh
+from replication.enforcer.gate.cache import StatusListCache, age_seconds, preference, require_fresh, rollback_error
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
@@ -126,7 +126,8 @@ class Gate:
     An agent's status is determined by the strictest hold on the agent or on any of its parents. All restrictions apply
     together. Voters apply them to permits, and `GateResult.restriction_on` applies them to any other tool call.
 
-    The gate fails closed: it blocks every agent if the status list is missing, invalid or too old.
+    The gate fails closed: it blocks every agent if the status list is missing, invalid or too old, and after the
+    cluster was rolled back.
 
     Example:
         ```python
@@ -255,6 +256,8 @@ class Gate:
         head = self._head
         if head is None or version is None or version != head[0]:
             report = self._read_head()
+            if self._directory.is_rolled_back(report):
+                raise rollback_error(report)
             head = version, report if head is None or preference(report) > preference(head[1]) else head[1]
             self._head = head
         require_fresh(head[1])

@@ -49,6 +49,8 @@ class StatusListSource:
     """The name of the source in logs and metrics."""
     long_polls = False
     """Whether the source delays a request for the head file until that file changes."""
+    cache: StatusListCache | None = None
+    """The local directory that the source reads. Only this host's own record of a rollback is trusted."""
 
     async def get(self, name: str) -> bytes:
         """Return the content of a status list file, or raise a `ReplicationError`."""
@@ -63,10 +65,10 @@ class DirectorySource(StatusListSource):
 
     def __init__(self, directory: StatusListCache) -> None:
         self.name = str(directory.path)
-        self._directory = directory
+        self.cache: StatusListCache = directory
 
     async def get(self, name: str) -> bytes:
-        return self._directory.read(name)
+        return self.cache.read(name)
 
 
 class NodeSource(StatusListSource):

@@ -21,7 +21,14 @@ from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import run_together
 from replication.enforcer.errors import StatusListUnusableError
-from replication.enforcer.gate.cache import StatusListCache, age_seconds, preference, require_fresh
+from replication.enforcer.gate.cache import (
+    StatusListCache,
+    age_seconds,
+    preference,
+    require_fresh,
+    rollback_error,
+    wall_ms,
+)
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource
 from replication.errors import CallerError, ReplicationError
 from replication.protocol.schema.genesis import Genesis
@@ -36,6 +43,7 @@ from replication.protocol.verify.status_list import (
     read_bucket,
     read_digests,
     read_head,
+    shows_rollback,
     verify_head,
 )
 
@@ -103,6 +111,10 @@ class StatusListSync:
         self._items: dict[str, list[Item | Split]] = {}
         """The relevant items of each bucket file: pending actions, and branches to fetch."""
         self._unwritten: StatusListUnusableError | None = None
+        self._kept_since_ms = 0.0
+        """The host's time when `report` first had its present block."""
+        self._rolled_back = ""
+        """The history (`StatusListReport.history`) that the cluster is known to have lost, or an empty string."""
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[PendingAction]:
@@ -116,6 +128,8 @@ class StatusListSync:
         """Return the reason why the status list must not be used now, or None if it is usable."""
         if self.report is None:
             return StatusListUnusableError("missing", "no source has returned a valid status list")
+        if self.report.history == self._rolled_back:
+            return rollback_error(self.report)
         try:
             require_fresh(self.report)
         except StatusListUnusableError as error:
@@ -179,10 +193,13 @@ class StatusListSync:
         # Verify with the source's own epoch proofs, as a newly started gate will.
         report = verify_head(head, epochs)
         self.known.learn(epochs)
-        if self._is_newest(report):
+        if self._admits(report, raw):
             items = await self._fetch_list(progress, report.root)
-            if self._is_newest(report):  # Another source may have delivered a newer version meanwhile.
+            if self._admits(report, raw):  # Another source may have delivered a newer version meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
+        cache = progress.source.cache or self._directory
+        if self.report is not None and cache is not None and cache.is_rolled_back(self.report):
+            self._rolled_back = self.report.history
         progress.head = raw
         progress.report = report
         progress.files = {}
@@ -195,10 +212,21 @@ class StatusListSync:
         require(self._pin in epochs.pins, f"the epoch proofs do not lead to --epoch {self._pin}")
         return epochs
 
-    def _is_newest(self, report: StatusListReport) -> bool:
-        """Return whether a status list should replace the current one."""
+    def _admits(self, report: StatusListReport, head: bytes) -> bool:
+        """Return whether a status list should replace the current one, and record a rollback if it proves one.
+
+        After a rollback, the current list stays, because it may be the only copy of the lost holds.
+        """
+        kept = self.report
+        if report.history == self._rolled_back:
+            return False
+        if kept is not None and shows_rollback(kept, self._kept_since_ms, report, wall_ms()):
+            self._rolled_back = kept.history
+            if self._directory is not None:
+                self._directory.record_rollback(kept, head)
+            return False
         is_current = report.epoch.number == self.known.latest.number
-        return is_current and (self.report is None or preference(report) >= preference(self.report))
+        return is_current and (kept is None or preference(report) >= preference(kept))
 
     async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
         """Download all files of the status list whose root digest is `root` into `progress.files`.
@@ -238,6 +266,8 @@ class StatusListSync:
         is_known = self.report is not None and (self.report.root, self.report.rank) == (report.root, report.rank)
         if is_known and self._unwritten is None:
             return
+        if self.report is None or self.report.header != report.header:
+            self._kept_since_ms = wall_ms()
         self.report = report
         self._files = files
         self._items = items

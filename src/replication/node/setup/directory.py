@@ -183,7 +183,7 @@ def open_node_dir(path: str | os.PathLike[str], *, allow_expired: bool = False) 
     checked = check_node_dir(path, allow_expired=allow_expired)
     node_dir = checked.node_dir
     owner = os.getpid()
-    lock = _take_lock(node_dir)
+    lock = take_lock(node_dir)
     try:
         write_file(node_dir.pid, f"{owner}\n".encode(), NodeDirectoryError)
         yield checked
@@ -252,7 +252,8 @@ def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis
         )
 
 
-def _take_lock(node_dir: NodeDirectory) -> int:
+def take_lock(node_dir: NodeDirectory) -> int:
+    """Lock a node directory until the returned descriptor is closed, or raise `NodeDirectoryInUseError`."""
     try:
         node_dir.data.mkdir(mode=0o700, exist_ok=True)
         lock = os.open(node_dir.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

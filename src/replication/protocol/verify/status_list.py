@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
-from replication._util.codec import Digest, TaggedStruct
+from replication._util.codec import Digest, TaggedStruct, digest_of
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
 from replication.protocol.schema.status_list import BUCKETS, MAX_BUCKET_ITEMS, Item, Split, root_of
@@ -51,13 +51,23 @@ class StatusListHead(TaggedStruct, frozen=True, tag="statuslisthead"):
 class StatusListReport:
     """The result of verifying the `head.json` of a published status list.
 
-    It gives the newest block height, status list root and epoch as of `time_ms`.
+    It gives the newest block height, status list root and epoch as of `time_ms`. `header` belongs to the newest block,
+    and is None before the first block.
     """
 
     epoch: Epoch
     height: int
     time_ms: int
     root: str
+    header: Header | None = None
+
+    @property
+    def history(self) -> str:
+        """A digest that all status lists share which the same keys have signed since the last clock repair.
+
+        Such lists must come from one chain of blocks, whose times increase. A restore begins a new history.
+        """
+        return digest_of((self.epoch.repaired, sorted(voter.public_key.hex() for voter in self.epoch.voters)))
 
     @property
     def rank(self) -> tuple[int, int, int]:
@@ -127,7 +137,36 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
         return StatusListReport(known.latest, 0, attested_ms, known.genesis.document.status_list.root)
     # The block that approved a clock repair still has a false time, at which its status list must not become fresh.
     time_ms = 0 if header.epoch < known.latest.repaired else max(header.time_ms, attested_ms)
-    return StatusListReport(known.latest, header.height, time_ms, header.state)
+    return StatusListReport(known.latest, header.height, time_ms, header.state, header)
+
+
+def shows_rollback(kept: StatusListReport, kept_since_ms: float, other: StatusListReport, now_ms: float) -> bool:
+    """Return whether `other` proves that the cluster has lost the block of the status list that a host has kept.
+
+    Each kind of evidence needs a commit quorum to forget a block, so f faulty voters cannot produce it, and neither can
+    a node or a mirror that lags (PROTOCOL.md §15).
+
+    Args:
+        kept: The newest status list that the host has verified.
+        kept_since_ms: The host's time when it first had that list's block. A block's own time proves nothing here,
+            because it can be committed long after it was proposed.
+        other: A verified status list that has just arrived.
+        now_ms: The host's time.
+    """
+    ours = kept.header
+    theirs = other.header
+    # The block that approves a clock repair can have a false time, and then counts as having none.
+    if ours is None or other.history != kept.history or not kept.time_ms or not other.time_ms:
+        return False
+    if theirs is not None and theirs.height >= ours.height:
+        return theirs.height <= ours.height + 1 and ours.hash not in (theirs.hash, theirs.parent)
+    if theirs is not None and theirs.time_ms >= ours.time_ms:
+        return True
+    # An idle cluster only attests its old block again. An attestation from before a correction of the clocks is also
+    # late, but it is either still in the future, or within the margin of the attestations that have followed it.
+    skew_ms = 2 * kept.epoch.rules.max_clock_skew_ms
+    margin_ms = skew_ms + 2 * kept.epoch.rules.attestation_interval_ms
+    return max(kept.time_ms, kept_since_ms) + margin_ms < other.time_ms <= now_ms + skew_ms
 
 
 def _check_attestation(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from replication._util.plural import pluralize
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Recovery
 
-RELEASE_COMMAND: Final = "acp propose release '*' --seen 1"
-"""The command that ends a successor's initial restriction, and no carried hold."""
+
+def release_command(seen: int = 1) -> str:
+    """Return the command that ends the review of every call after a recovery, and no hold that was carried over."""
+    return f"acp propose release '*' --seen {seen}"
 
 
 def describe_succession(genesis: Genesis) -> list[str]:

@@ -1,0 +1,259 @@
+"""The restore of a cluster's only voter, from a backup or from a disk snapshot (PROTOCOL.md §9).
+
+Any other voter is readmitted by its peers, who also have the blocks that it has lost. The only voter has to continue an
+outdated log, so the restore appends these blocks to it:
+
+1. The voter's rejoin, which records the loss of its disk.
+2. A clock repair. Its epoch outranks the lost blocks at every gate, and it voids all approvals, grants and charges, of
+   which the log cannot tell whether they were used.
+3. A restriction that sends every call to review, because the limits have forgotten what was spent.
+4. The holds that only the other sources have.
+
+The blocks are signed into a draft, which then replaces the database in one step. A killed restore has therefore either
+published nothing, or has left a log that the next restore extends.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from msgspec import Raw
+
+from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.codec import encode
+from replication._util.limits import LOCAL_OPERATOR
+from replication._util.times import host_time_ms
+from replication.admin.errors import BackupError
+from replication.admin.hosts.backups import Draft, require_no_database
+from replication.admin.hosts.recovery import RecoverySource, merge_epochs, read_status_list, read_store
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.holds import HOLD_ACTIONS
+from replication.errors import StorageError
+from replication.node.setup.config import read_identity
+from replication.node.storage.database import Store, Write
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ledger.validate import check_record
+from replication.protocol.ordering.application import Body
+from replication.protocol.ordering.replica import Committed
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import RepairClock, UpdateRules
+from replication.protocol.schema.records import (
+    Block,
+    Commit,
+    Header,
+    Inline,
+    Proposal,
+    QuorumCertificate,
+    Rejoin,
+    Signed,
+    SignedBallot,
+    SignedBatch,
+    Vote,
+)
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.status_list import Hold, PendingAction
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs
+
+REPLACED_SUFFIX: Final = ".replaced"
+"""The suffix under which a database is kept that a newer backup has replaced."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """What the restore of the only voter has committed.
+
+    Attributes:
+        seen: The number of the proposal that sends every call to review. Its release ends no other hold.
+        holds: The holds that were committed again.
+        pending_actions: The actions that executors will now run.
+    """
+
+    seen: int
+    holds: Sequence[Hold]
+    pending_actions: Sequence[PendingAction]
+
+
+@dataclass(frozen=True, slots=True)
+class OnlyVoter:
+    """A restore of the only voter that has passed all checks. `examine` creates it, and `repair` carries it out.
+
+    Attributes:
+        log: The newer of the backup's audit log and the node's own, which the restore continues.
+        sources: All sources, including `log`, oldest first.
+    """
+
+    draft: Draft
+    name: str
+    key: SigningKey
+    log: RecoverySource
+    sources: Sequence[RecoverySource]
+
+    def repair(self) -> Repair:
+        """Append the blocks that let the voter sign again to the draft's database.
+
+        Raises:
+            BackupError: The ledger refused a block.
+        """
+        ledger = self.draft.node_dir.ledger
+        if self.log.path == ledger:
+            shutil.copyfile(ledger, self.draft.database)
+        elif ledger.exists():  # A node that ran from a snapshot can have blocks that the backup lacks.
+            ledger.with_suffix(REPLACED_SUFFIX).unlink(missing_ok=True)
+            os.link(ledger, ledger.with_suffix(REPLACED_SUFFIX))
+        with closing(Store.open(self.draft.database, self.draft.genesis)) as store:
+            holds = self._missing_holds(store)
+            rejoin = Rejoin(store.genesis.cluster, store.state.epoch.number, secrets.token_hex(32))
+            signed = Signed.by(self.name, self.key, rejoin)
+            if check_record(store.state.at(host_time_ms()), signed).has_effect:  # A repeated restore can be too soon.
+                self._commit(store, signed)
+            self._decide(store, "restore from an outdated copy", change=RepairClock())
+            seen = self._hold(store, holds)
+            safety = SafetyState(store.state.epoch.number, store.state.incarnations.get(self.name, ""))
+            store.write(Write(hard_state={"signed": encode(safety)}))
+            items = store.state.status_list.items()
+            return Repair(seen, holds, [item for item in items if isinstance(item, PendingAction)])
+
+    def _missing_holds(self, store: Store) -> list[Hold]:
+        """Return the holds of any source that the log has never decided, and those on all agents.
+
+        The latter must follow the review of every call, because its release ends all older holds on the same target.
+        """
+        state = store.state
+        own = [item for item in self.log.items if isinstance(item, Hold)]
+        in_force = {_effect(hold) for hold in own if hold.target != EVERY_TARGET} | {_REVIEW}
+        listed = (item for source in self.sources for item in source.items if isinstance(item, Hold))
+        needed = (hold for hold in listed if hold in own or (hold.height and state.finished(hold.proposal) is None))
+        return list({_effect(hold): hold for hold in needed if _effect(hold) not in in_force}.values())
+
+    def _hold(self, store: Store, holds: Sequence[Hold]) -> int:
+        """Commit the review of every call and then `holds`, and return the number of the review's proposal."""
+        rules = store.state.epoch.rules
+        # Approvers cannot sign here, and have already approved the lost holds. Their requirement is lifted meanwhile.
+        actions = rules.approval.actions
+        lenient = {action: rule for action, rule in actions.items() if not (action in HOLD_ACTIONS and rule.requires)}
+        if lenient != actions:
+            lenient_rules = replace(rules, approval=replace(rules.approval, actions=lenient))
+            self._decide(store, "restore holds without their approvers", change=UpdateRules(lenient_rules))
+        self._decide(store, "limits have lost their recent totals", *_REVIEW)
+        seen = store.state.proposals
+        for hold in holds:
+            self._decide(store, f"was {hold.proposal_id} before the restore", *_effect(hold))
+        if lenient != actions:
+            self._decide(store, "return to the voting rules from before the restore", change=UpdateRules(rules))
+        return seen
+
+    def _decide(
+        self,
+        store: Store,
+        reason: str,
+        action: str = GOVERNANCE,
+        target: str = "",
+        restriction: Restriction | None = None,
+        change: RepairClock | UpdateRules | None = None,
+    ) -> None:
+        """Commit a proposal together with the voter's approval."""
+        state = store.state
+        now_ms = max(host_time_ms(), state.floor_ms + 1)
+        proposal = Proposal(
+            proposer=self.name,
+            request_id=f"restore-{secrets.token_hex(8)}",
+            action=action,
+            target=target,
+            evidence=Inline(Raw(encode(change or {}))),
+            window_ms=0,
+            expiry_ms=0,
+            created_ms=now_ms,
+            requested_by=LOCAL_OPERATOR,
+            restriction=restriction,
+            reserve=True,  # The voter's share of the audit log may be full.
+            repaired=state.epoch.repaired,
+        )
+        author = self.name, self.key, store.genesis.cluster, state.epoch.number
+        vote = Vote(proposal.digest, "approve", reason, voted_ms=now_ms, requested_by=LOCAL_OPERATOR)
+        self._commit(store, SignedBatch.by(*author, (proposal,)), SignedBallot.by(*author, (vote,)))
+        if (finished := store.state.finished(proposal.digest)) is None or finished.decision != "approved":
+            raise BackupError(f"The vote of {self.name} does not approve {action} {target}. Use acp admin recover.")
+
+    def _commit(self, store: Store, *bodies: Body) -> None:
+        """Execute commands as the next block, and store it with the voter's signature."""
+        application = VotingApplication(store.state)
+        commands = [application.admit(encode(body)) for body in bodies]
+        time_ms = max(host_time_ms(), store.state.floor_ms + 1)
+        execution = application.execute(time_ms, commands)
+        for outcome in (outcome for outcomes in execution.outcomes.values() for outcome in outcomes):
+            if not outcome.accepted:
+                raise BackupError(f"The audit log refuses the restore: {outcome.message}. Use acp admin recover.")
+        text = Block.text_of(command.raw for command in commands)
+        parent, _ = store.head()
+        header = Header(
+            cluster=parent.cluster,
+            epoch=application.epoch.number,
+            voters=application.epoch.digest,
+            height=parent.height + 1,
+            parent=parent.hash,
+            time_ms=time_ms,
+            commands=sha256(text).hexdigest(),
+            entries=execution.entries_root,
+            size=execution.size,
+            head=execution.head,
+            state=execution.state_root,
+        )
+        commit = Signed.by(self.name, self.key, Commit(header, 0))
+        certificate = QuorumCertificate(commit.record, {self.name: commit.signature})
+        store.write(Write([Committed(Block(header, Raw(text)), certificate, execution)]))
+
+
+_REVIEW: Final = "restrict", EVERY_TARGET, Restriction(review=("*",))
+
+
+def _effect(hold: Hold) -> tuple[str, str, Restriction | None]:
+    return hold.action, hold.target, hold.restriction
+
+
+def examine(draft: Draft, gates: Sequence[Path]) -> OnlyVoter | None:
+    """Verify the sources of a restore, and return None if the node is not the only voter. Nothing is changed.
+
+    Args:
+        draft: The restore, with the backup's audit log.
+        gates: Directories with the status list of an agent host.
+
+    Raises:
+        BackupError: A source proves a later epoch than the audit log has, or the node's database is damaged.
+        RecoveryError: A status list is damaged or foreign, or two sources prove conflicting epochs.
+    """
+    node_dir = draft.node_dir
+    logs = []
+    try:
+        for database in filter(Path.exists, (node_dir.ledger, draft.database)):
+            with closing(Store.open(database, draft.genesis)) as store:
+                logs.append(read_store(database, store))
+    except StorageError:
+        require_no_database(draft)
+        raise
+    log = max(logs, key=lambda source: (len(source.epochs.proofs), source.rank))
+    name = read_identity(draft.locate(node_dir.config)).id
+    key = SigningKey.load(draft.locate(node_dir.signing_key))
+    # A backup without blocks still has the epochs that its node directory knew.
+    epochs_directory = draft.locate(node_dir.path / EPOCHS_FILE).parent
+    had_peers = epochs_directory != node_dir.path and load_epochs(epochs_directory, draft.genesis).latest.n > 1
+    if log.epochs.latest.n > 1 or log.epochs.latest.key(name) != key.public_key or had_peers:
+        return None
+    sources = [*logs, *(read_status_list(gate, draft.genesis) for gate in gates)]
+    known = merge_epochs(sources, [node_dir.path, epochs_directory], draft.genesis)
+    if len(known.proofs) > len(log.epochs.proofs):
+        peers = " If the other voters are running, start this node without a database, or replace it."
+        raise BackupError(
+            f"The audit log of this copy ends in epoch {log.epochs.latest.number}, but a source proves that epoch "
+            f"{known.latest.number} has begun, so a restore would fork the cluster. Nothing was changed. Use a newer "
+            f"backup, or create a successor with acp admin recover.{peers if known.latest.n > 1 else ''}"
+        )
+    return OnlyVoter(draft, name, key, log, sorted(sources, key=lambda source: source.rank))
