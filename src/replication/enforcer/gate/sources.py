@@ -49,6 +49,8 @@ class StatusListSource:
     """The name of the source in logs and metrics."""
     long_polls = False
     """Whether the source delays a request for the head file until that file changes."""
+    voter = ""
+    """The voter whose node the source calls, or an empty string for a copy of the status list."""
     cache: StatusListCache | None = None
     """The local directory that the source reads. Only this host's own record of a rollback is trusted."""
 
@@ -77,7 +79,7 @@ class NodeSource(StatusListSource):
     long_polls = True
 
     def __init__(self, client: AsyncClient, voter: str) -> None:
-        self.name = voter
+        self.name = self.voter = voter
         self._client = client
         self._head = b""
 

@@ -193,9 +193,11 @@ class StatusListSync:
         # Verify with the source's own epoch proofs, as a newly started gate will.
         report = verify_head(head, epochs)
         self.known.learn(epochs)
-        if self._admits(report, raw):
+        if self._admits(report, raw, progress.source):
             items = await self._fetch_list(progress, report.root)
-            if self._admits(report, raw):  # Another source may have delivered a newer version meanwhile.
+            if self._admits(
+                report, raw, progress.source
+            ):  # Another source may have delivered a newer version meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
         cache = progress.source.cache or self._directory
         if self.report is not None and cache is not None and cache.is_rolled_back(self.report):
@@ -212,7 +214,7 @@ class StatusListSync:
         require(self._pin in epochs.pins, f"the epoch proofs do not lead to --epoch {self._pin}")
         return epochs
 
-    def _admits(self, report: StatusListReport, head: bytes) -> bool:
+    def _admits(self, report: StatusListReport, head: bytes, source: StatusListSource) -> bool:
         """Return whether a status list should replace the current one, and record a rollback if it proves one.
 
         After a rollback, the current list stays, because it may be the only copy of the lost holds.
@@ -220,7 +222,7 @@ class StatusListSync:
         kept = self.report
         if report.history == self._rolled_back:
             return False
-        if kept is not None and shows_rollback(kept, self._kept_since_ms, report, wall_ms()):
+        if kept is not None and shows_rollback(kept, self._kept_since_ms, report, wall_ms(), voter=source.voter):
             self._rolled_back = kept.history
             if self._directory is not None:
                 self._directory.record_rollback(kept, head)

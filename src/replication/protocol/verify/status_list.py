@@ -140,7 +140,9 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
     return StatusListReport(known.latest, header.height, time_ms, header.state, header)
 
 
-def shows_rollback(kept: StatusListReport, kept_since_ms: float, other: StatusListReport, now_ms: float) -> bool:
+def shows_rollback(
+    kept: StatusListReport, kept_since_ms: float, other: StatusListReport, now_ms: float, *, voter: str = ""
+) -> bool:
     """Return whether `other` proves that the cluster has lost the block of the status list that a host has kept.
 
     Each kind of evidence needs a commit quorum to forget a block, so f faulty voters cannot produce it, and neither can
@@ -152,6 +154,7 @@ def shows_rollback(kept: StatusListReport, kept_since_ms: float, other: StatusLi
             because it can be committed long after it was proposed.
         other: A verified status list that has just arrived.
         now_ms: The host's time.
+        voter: The voter that has just sent `other` over an authenticated connection, if any.
     """
     ours = kept.header
     theirs = other.header
@@ -162,8 +165,11 @@ def shows_rollback(kept: StatusListReport, kept_since_ms: float, other: StatusLi
         return theirs.height <= ours.height + 1 and ours.hash not in (theirs.hash, theirs.parent)
     if theirs is not None and theirs.time_ms >= ours.time_ms:
         return True
-    # An idle cluster only attests its old block again. An attestation from before a correction of the clocks is also
-    # late, but it is either still in the future, or within the margin of the attestations that have followed it.
+    # What remains is an attestation of an older block. The only voter cannot lag behind itself, so its own is a proof.
+    if kept.epoch.ids == (voter,) and other.time_ms > (theirs.time_ms if theirs else 0):
+        return True
+    # Any other source may have kept one from before the clocks were set back. Such an attestation is either still in
+    # the future, or within the margin of those that have followed it.
     skew_ms = 2 * kept.epoch.rules.max_clock_skew_ms
     margin_ms = skew_ms + 2 * kept.epoch.rules.attestation_interval_ms
     return max(kept.time_ms, kept_since_ms) + margin_ms < other.time_ms <= now_ms + skew_ms
