@@ -290,7 +290,7 @@ def test_restore_pins_no_key_and_prints_how_to_pin_it(
 
     for option, target in ("--settings-dir", tmp_path / "settings"), ("--node-dir", tmp_path / "new"):
         arguments = [tmp_path / "backup", option, target, "--passphrase-file", tmp_path / "passphrase"]
-        assert main(["node", "restore", *map(str, arguments)]) == ExitCode.OK
+        assert main(["node", "restore", *map(str, arguments), *["--yes"] * ("--node-dir" in arguments)]) == ExitCode.OK
         assert not any(STOLEN.encode() in content for content in files(target).values())
         output = "".join(capsys.readouterr())
         assert "tls/revoked" in output

@@ -36,6 +36,7 @@ from replication.admin.hosts.backups import Draft, require_no_database
 from replication.admin.hosts.recovery import RecoverySource, merge_epochs, read_status_list, read_store
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.consensus.model import Decision
 from replication.errors import StorageError
 from replication.node.setup.config import read_identity
 from replication.node.storage.database import Store, Write
@@ -123,15 +124,15 @@ class OnlyVoter:
             return Repair(seen, holds, [item for item in items if isinstance(item, PendingAction)])
 
     def _missing_holds(self, store: Store) -> list[Hold]:
-        """Return the holds of any source that the log has never decided, and those on all agents.
+        """Return the holds of any source that the log has never approved, and those on all agents.
 
         The latter must follow the review of every call, because its release ends all older holds on the same target.
         """
-        state = store.state
         own = [item for item in self.log.items if isinstance(item, Hold)]
         in_force = {_effect(hold) for hold in own if hold.target != EVERY_TARGET} | {_REVIEW}
         listed = (item for source in self.sources for item in source.items if isinstance(item, Hold))
-        needed = (hold for hold in listed if hold in own or (hold.height and state.finished(hold.proposal) is None))
+        # A hold with the height 0 comes from a successor's genesis file, so the log knows it without a proposal.
+        needed = (hold for hold in listed if hold in own or (hold.height and not _is_approved(store, hold.proposal)))
         return list({_effect(hold): hold for hold in needed if _effect(hold) not in in_force}.values())
 
     def _hold(self, store: Store, holds: Sequence[Hold]) -> int:
@@ -180,7 +181,7 @@ class OnlyVoter:
         author = self.name, self.key, store.genesis.cluster, state.epoch.number
         vote = Vote(proposal.digest, "approve", reason, voted_ms=now_ms, requested_by=LOCAL_OPERATOR)
         self._commit(store, SignedBatch.by(*author, (proposal,)), SignedBallot.by(*author, (vote,)))
-        if (finished := store.state.finished(proposal.digest)) is None or finished.decision != "approved":
+        if not _is_approved(store, proposal.digest):
             raise BackupError(f"The vote of {self.name} does not approve {action} {target}. Use acp admin recover.")
 
     def _commit(self, store: Store, *bodies: Body) -> None:
@@ -213,6 +214,10 @@ class OnlyVoter:
 
 
 _REVIEW: Final = "restrict", EVERY_TARGET, Restriction(review=("*",))
+
+
+def _is_approved(store: Store, proposal: str) -> bool:
+    return (finished := store.state.finished(proposal)) is not None and finished.decision is Decision.APPROVED
 
 
 def _effect(hold: Hold) -> tuple[str, str, Restriction | None]:

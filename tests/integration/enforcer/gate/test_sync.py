@@ -19,21 +19,22 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
+from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder, certify, grown_ledger
 from tests.support.protocol.status_lists import build_status_list_files, latest_pin, names_in_same_bucket
 from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
 from replication.cli.agents.status_list import StatusListMetrics
+from replication.cli.local.doctor import check_status_lists
 from replication.enforcer.errors import SourceError
 from replication.enforcer.gate import cache, sources, sync
 from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.gate import Gate
-from replication.enforcer.gate.sources import WebSource
+from replication.enforcer.gate.sources import DirectorySource, WebSource
 from replication.enforcer.gate.sync import Progress, StatusListSync
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.node.storage.status_list_files import StatusListFiles
-from replication.protocol.schema.epochs import AddExecutor, Remove
+from replication.protocol.schema.epochs import AddExecutor, Remove, RepairClock
 from replication.protocol.verify import status_list
 from replication.protocol.verify.epochs import EpochsFile
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
@@ -119,6 +120,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None)
     with asyncio.Runner() as runner:
         host = Host(tmp_path, runner)
         monkeypatch.setattr(cache, "wall_ms", lambda: host.now_ms - host.set_back_ms)
+        monkeypatch.setattr(sync, "wall_ms", cache.wall_ms)
         monkeypatch.setattr(cache, "time", SimpleNamespace(monotonic=lambda: (host.now_ms - START_MS) / 1000))
         monkeypatch.setattr(sync, "POLL_SECONDS", 0.01)
         host.restart()
@@ -401,6 +403,114 @@ def test_earlier_http_error_does_not_hide_epoch_mismatch_in_log(host: Host, capl
             await asyncio.wait([task])
 
     host.run(run())
+
+
+def rolled_back(host: Host, blocks: int) -> LedgerBuilder:
+    """Let the host see a quarantine in block 3, and return a cluster that has `blocks` other blocks after block 1."""
+    snapshot = LedgerBuilder(5)
+    for builder in snapshot, host.builder:
+        builder.block()
+    host.builder.block()
+    host.pull(host.publish("quarantine agent-7"))
+    snapshot.now_ms = host.now_ms
+    for _ in range(blocks):
+        snapshot.block()
+    return snapshot
+
+
+@pytest.mark.parametrize(
+    ("blocks", "after_seconds"),
+    [(0, 31), (1, 0), (2, 0), (3, 0)],
+    ids=["idle", "lower block", "same height", "next height"],
+)
+def test_gate_after_a_rollback_stays_closed_until_a_clock_repair(host: Host, blocks: int, after_seconds: int) -> None:
+    snapshot = rolled_back(host, blocks)
+    host.now_ms += 1000 * after_seconds
+    for _ in range(2):
+        host.pull(build_status_list_files(snapshot))
+        assert host.status("agent-8") == UNVERIFIABLE
+        assert "acp admin repair-clock" in host.gate.check("agent-8").reason
+        assert getattr(host.sync.problem(), "cause", "") == "rollback"
+        assert read_head((host.directory / HEAD_FILE).read_bytes()).commit == host.builder.store.head()[1]
+        host.restart()
+        for _ in range(5):  # Neither a longer history nor an ordinary new epoch makes up for the lost blocks.
+            snapshot.block()
+        if not snapshot.epoch.executors:
+            snapshot.change(AddExecutor(snapshot.executor("x1")))
+    source = DirectorySource(StatusListCache(host.directory))
+    (finding,) = host.run(check_status_lists(snapshot.genesis, [source], print))
+    assert "acp admin repair-clock" in finding.advice
+
+    snapshot.change(RepairClock())
+    snapshot.decide("quarantine", "agent-7")
+    host.pull(build_status_list_files(snapshot))
+    for _ in range(2):
+        assert (host.status(), host.status("agent-8"), host.sync.problem()) == ("quarantined", "active", None)
+        host.restart()
+
+
+@pytest.mark.parametrize("cause", ["lag", "late commit", "clocks set back", "clock repair", "one signature"])
+def test_gate_without_a_rollback_stays_open_whenever_an_old_list_arrives(host: Host, cause: str) -> None:
+    host.builder.block(after_ms=100_000 * (cause == "clock repair") + 10)
+    false_seconds = 100 * (cause == "clocks set back")
+    # A block keeps its time while the voters fail to commit it, and they attest its parent meanwhile.
+    old = host.publish(after_seconds=false_seconds or 45 * (cause == "late commit"))
+    host.now_ms -= 1000 * false_seconds
+    if cause == "clock repair":
+        host.builder.change(RepairClock())
+        old = host.publish()
+        host.builder.now_ms = host.now_ms
+    new = host.publish("quarantine agent-7")
+    head = read_head(new[HEAD_FILE])
+    if cause == "late commit":
+        new[HEAD_FILE] = encode(replace(head, attestation=None))
+    elif cause == "one signature":
+        other = certify(replace(host.builder.store.head()[0], time_ms=0), host.builder.epoch, host.builder.keys, ["m1"])
+        old = new | {HEAD_FILE: encode(replace(head, commit=other, attestation=None))}
+    for _ in range(12):
+        host.pull(new)
+        host.pull(old)
+        assert host.status() == "quarantined"
+        new = host.publish(after_seconds=10)
+
+
+@pytest.mark.parametrize("voters", [1, 4])
+def test_gate_takes_an_immediate_older_attestation_for_a_rollback_only_from_the_only_voter(
+    host: Host, voters: int
+) -> None:
+    host.builder = LedgerBuilder(voters)
+    host.gate = Gate(host.builder.genesis, host.directory)
+    host.restart()
+    old = host.publish()
+
+    class Node(sources.StatusListSource):
+        voter = "m1"
+
+        async def get(self, name: str) -> bytes:
+            return old[name]
+
+    host.pull(host.publish("quarantine agent-7"))
+    host.pull(old)
+    assert host.status() == "quarantined"
+    host.run(host.sync.pull(Progress(Node())))
+    assert host.status() == (UNVERIFIABLE if voters == 1 else "quarantined")
+    assert ("acp node restore" in host.gate.check("agent-7").reason) == (voters == 1)
+
+
+@pytest.mark.parametrize("knows_growth", [True, False])
+def test_first_key_cannot_keep_the_gate_of_a_grown_cluster_closed(host: Host, knows_growth: bool) -> None:
+    host.builder = grown_ledger()
+    host.gate = Gate(host.builder.genesis, host.directory)
+    host.restart()
+    if knows_growth:
+        host.pull(host.publish())
+    for after_ms in 1000, 2000:
+        fork = LedgerBuilder(1)
+        fork.block(after_ms=after_ms)
+        host.pull(build_status_list_files(fork))
+        assert not knows_growth or host.status() == "active"
+    host.pull(host.publish())
+    assert host.status() == "active"
 
 
 def test_slow_mirror_does_not_overwrite_newer_status_list(host: Host) -> None:

@@ -1,0 +1,305 @@
+"""`acp node restore` for a cluster's only voter, on real node directories whose blocks the tests commit."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from hashlib import sha256
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.status_lists import build_status_list_files, write_status_list
+
+from replication._util import files as private_files
+from replication._util.codec import decode
+from replication._util.files import write_private
+from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.hosts.backups import back_up
+from replication.cli.common.main import ExitCode, main
+from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.node.setup.directory import NodeDirectory, open_node_dir
+from replication.node.storage.database import Store
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import Add, AddExecutor, UpdateRules
+from replication.protocol.schema.status_list import Hold
+from replication.protocol.verify.genesis_file import EPOCHS_FILE
+from replication.verify import EpochChain, load_genesis, verify_export
+
+PASSPHRASE = "correct horse battery"
+VOTER = "node-1"
+REVIEW = "restrict *"
+
+
+class Site:
+    """A cluster of one voter, with a backup and a snapshot that have the quarantine of `early`."""
+
+    def __init__(self, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.root = root
+        self.capsys = capsys
+        self.requests = count(1)
+        provision_cluster(root / "cluster", nodes=1)
+        self.node_dir = NodeDirectory(root / "cluster" / VOTER)
+        self.genesis = load_genesis(self.node_dir.genesis)
+        self.keys = {VOTER: SigningKey.load(self.node_dir.signing_key), "x1": real_key("x1")}
+        self.backup = root / "backups" / "node-1.backup"
+        self.backup.parent.mkdir()
+        self.gate = root / "gate"
+        write_private(root / "passphrase", PASSPHRASE.encode())
+        with self.running() as ledger:
+            ledger.decide("quarantine", "early", by=VOTER)
+        self.copy()
+
+    def copy(self) -> None:
+        self.backup.unlink(missing_ok=True)
+        back_up(self.node_dir.path, self.backup, PASSPHRASE)
+        shutil.copytree(self.node_dir.path, self.root / "snapshot", dirs_exist_ok=True)
+
+    @contextmanager
+    def running(self, *, is_followed: bool = True) -> Iterator[LedgerBuilder]:
+        """Commit blocks to the node's database, and afterward let the gate download its status list."""
+        with closing(Store.open(self.node_dir.ledger, self.genesis)) as store:
+            ledger = LedgerBuilder(genesis=self.genesis, keys=self.keys, store=store)
+            ledger.now_ms = max(store.state.floor_ms, time.time_ns() // 10**6)
+            ledger._requests = self.requests
+            yield ledger
+            if is_followed:
+                write_status_list(build_status_list_files(ledger), self.gate)
+
+    def lose(self, what: str = "host") -> None:
+        shutil.rmtree(self.node_dir.data if what == "data" else self.node_dir.path)
+        if what == "snapshot":
+            shutil.copytree(self.root / "snapshot", self.node_dir.path)
+
+    def restore(self, *words: object) -> tuple[int, Any]:
+        """Run the command, and return its exit code and its JSON output."""
+        options = ("--node-dir", self.node_dir.path, "--passphrase-file", self.root / "passphrase", "--json")
+        self.capsys.readouterr()
+        code = main([str(word) for word in ("node", "restore", *words, *options)])
+        return code, json.loads(self.capsys.readouterr().out or "null")
+
+    def holds(self) -> list[str]:
+        """Check that the voter may sign and that an independent verifier accepts its log, and return the holds."""
+        with self.running(is_followed=False) as ledger:
+            verify_export(ledger.export(), self.genesis)
+            state = ledger.store.state
+            signed = decode(ledger.store.hard_state("signed"), SafetyState)
+            assert signed == SafetyState(state.epoch.number, state.incarnations.get(VOTER, ""))
+            holds = sorted(
+                (item for item in state.status_list.items() if isinstance(item, Hold)), key=lambda h: h.number
+            )
+            return [f"{hold.action} {hold.target}" for hold in holds]
+
+    def files(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in self.root.rglob("*") if path.is_file() and path.name != "lock"}
+
+
+@pytest.fixture
+def site(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Site:
+    monkeypatch.setattr(private_files, "_derive_key", lambda text, salt: sha256(salt + text.encode()).digest())
+    monkeypatch.chdir(tmp_path)
+    return Site(tmp_path, capsys)
+
+
+@pytest.mark.parametrize(
+    ("loss", "has_backup"), [("host", True), ("data", True), ("snapshot", True), ("snapshot", False)]
+)
+def test_restore_keeps_every_hold_and_its_release_ends_only_the_review(site: Site, loss: str, has_backup: bool) -> None:
+    with site.running() as ledger:
+        ledger.decide("restrict", "*", by=VOTER)
+    site.copy()
+    with site.running() as ledger:
+        ledger.decide("terminate", "late", by=VOTER)
+        lost_epoch = ledger.epoch.number
+    site.lose(loss)
+    code, result = site.restore(*[site.backup] * has_backup, "--gate", site.gate)
+    assert (code, result["cluster_id"]) == (ExitCode.OK, site.genesis.cluster)
+    assert site.holds() == ["quarantine early", "restrict *", REVIEW, "restrict *", "terminate late"]
+    with site.running() as ledger:
+        assert ledger.epoch.repaired > lost_epoch
+        ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert site.holds() == ["quarantine early", "restrict *", "terminate late"]
+
+    site.lose()
+    assert site.restore(site.backup, "--gate", site.gate)[0] == ExitCode.OPERATOR
+    assert site.restore(result["backup"], "--gate", site.gate, "--output", "third.backup")[0] == ExitCode.OK
+
+
+@pytest.mark.parametrize("fork_length", [0, 5])
+def test_restore_after_running_from_a_snapshot_keeps_the_holds_of_both_histories(site: Site, fork_length: int) -> None:
+    with site.running() as ledger:
+        for agent in "lost-1", "lost-2":
+            ledger.decide("quarantine", agent, by=VOTER)
+    back_up(site.node_dir.path, newer := site.root / "newer.backup", PASSPHRASE)
+    site.lose("snapshot")
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("quarantine", "forked", by=VOTER)
+        for _ in range(fork_length):
+            ledger.block()
+    assert site.restore(newer, "--yes")[0] == ExitCode.OK
+    assert {*site.holds()} == {REVIEW, *(f"quarantine {name}" for name in ("early", "lost-1", "lost-2", "forked"))}
+    assert (site.node_dir.data / "ledger.replaced").exists() == (fork_length == 0)
+
+
+def test_restore_keeps_a_lost_hold_whose_proposal_the_snapshot_has_rejected(site: Site) -> None:
+    with site.running() as ledger:
+        ledger.block(ledger.batch(proposal := ledger.proposal("quarantine", "late", by=VOTER)))
+    site.copy()
+    with site.running() as ledger:
+        ledger.block(*ledger.votes(proposal, approve=VOTER))
+    site.lose("snapshot")
+    with site.running(is_followed=False) as ledger:
+        ledger.block(*ledger.votes(proposal, reject=VOTER))
+    assert site.restore("--gate", site.gate)[0] == ExitCode.OK
+    assert site.holds() == ["quarantine early", REVIEW, "quarantine late"]
+
+
+def test_restore_with_an_outdated_gate_brings_no_released_hold_back(site: Site) -> None:
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "early", by=VOTER)
+    assert site.restore("--gate", site.gate)[0] == ExitCode.OK
+    assert site.holds() == [REVIEW]
+
+
+def test_restore_of_a_hold_that_needs_approvers_keeps_the_voting_rules(site: Site) -> None:
+    with site.running() as ledger:
+        ledger.decide("terminate", "late", by=VOTER)
+    site.lose("snapshot")
+    needs_team = dict.fromkeys(("terminate", "restrict"), ActionRules(requires={"team": 1}))
+    approval = ApprovalRules(reason_required=True, groups={"team": frozenset({"@anna"})}, actions=needs_team)
+    with site.running(is_followed=False) as ledger:
+        rules = replace(ledger.epoch.rules, approval=approval)
+        ledger.decide("governance", "", by=VOTER, evidence=UpdateRules(rules))
+    assert site.restore("--gate", site.gate)[0] == ExitCode.OK
+    assert site.holds() == ["quarantine early", REVIEW, "terminate late"]
+    with site.running() as ledger:
+        assert ledger.epoch.rules == rules
+
+
+def truncated(site: Site) -> list[object]:
+    site.backup.write_bytes(site.backup.read_bytes()[:-20])
+    return ["--gate", site.gate]
+
+
+def foreign_gate(site: Site) -> list[object]:
+    (other := site.root / "other").mkdir()
+    with Site(other, site.capsys).running():
+        return ["--gate", other / "gate"]
+
+
+def foreign_backup(site: Site) -> list[object]:
+    provision_cluster(site.root / "other", nodes=1)
+    site.backup.unlink()
+    back_up(site.root / "other" / VOTER, site.backup, PASSPHRASE)
+    return ["--gate", site.gate]
+
+
+def later_epoch_in_gate(site: Site) -> list[object]:
+    with site.running() as ledger:
+        ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter("x1")))
+    return ["--gate", site.gate]
+
+
+def later_epoch_in_node_dir(site: Site) -> list[object]:
+    with site.running() as ledger:
+        ledger.decide("governance", "", by=VOTER, evidence=AddExecutor(ledger.executor("x1")))
+    (proofs,) = sorted(site.gate.glob("epochs-*"), key=lambda path: path.stat().st_size)[-1:]
+    for directory in site.node_dir.path, site.root / "snapshot":
+        (directory / EPOCHS_FILE).write_bytes(proofs.read_bytes())
+    return ["--yes"]
+
+
+@pytest.mark.parametrize(
+    ("prepare", "losses", "code"),
+    [
+        (truncated, "host data snapshot", ExitCode.OPERATOR),
+        (foreign_gate, "host data snapshot", ExitCode.OPERATOR),
+        (foreign_backup, "host data snapshot", ExitCode.OPERATOR),
+        (later_epoch_in_gate, "host data snapshot", ExitCode.OPERATOR),
+        (later_epoch_in_node_dir, "data snapshot", ExitCode.OPERATOR),
+        (lambda site: ["--gate", site.root / "missing"], "host", ExitCode.OPERATOR),
+        (lambda site: ["--yes", "--output", site.backup], "host", ExitCode.USAGE),
+        (lambda _: [], "host snapshot", ExitCode.USAGE),
+    ],
+)
+def test_restore_from_bad_sources_changes_nothing(
+    site: Site, prepare: Callable[[Site], list[object]], losses: str, code: int
+) -> None:
+    options = prepare(site)
+    for loss in losses.split():
+        shutil.copytree(site.root / "snapshot", site.node_dir.path, dirs_exist_ok=True)
+        site.lose(loss)
+        before = site.files()
+        assert site.restore(site.backup, *options)[0] == code
+        assert site.files() == before
+
+
+def test_restore_of_a_running_node_is_refused(site: Site) -> None:
+    with open_node_dir(site.node_dir.path):
+        before = site.files()
+        assert site.restore(site.backup, "--gate", site.gate)[0] == ExitCode.OPERATOR
+        assert site.files() == before
+
+
+def test_restore_of_the_first_voters_keys_after_growth_signs_nothing(site: Site) -> None:
+    with site.running() as ledger:
+        ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter("x1")))
+        ledger.block(ledger.rejoin("x1"))
+        verify_export(ledger.export(), site.genesis)
+    proofs = max(site.gate.glob("epochs-*"), key=lambda path: path.stat().st_size).read_bytes()
+    (site.node_dir.path / EPOCHS_FILE).write_bytes(EpochChain.read(proofs, site.genesis).text)
+    back_up(site.node_dir.path, keys := site.root / "keys.backup", PASSPHRASE, with_audit_log=False)
+    site.lose()
+    assert site.restore(keys, "--yes")[0] == ExitCode.USAGE
+    assert site.restore(keys)[0] == ExitCode.OK
+    with site.running() as ledger:
+        assert ledger.height == 0
+
+
+@pytest.mark.parametrize("loss", ["host", "snapshot"])
+def test_restore_killed_at_any_write_can_be_repeated_and_leaves_one_history(site: Site, loss: str) -> None:
+    with site.running() as ledger:
+        ledger.decide("quarantine", "late", by=VOTER)
+    arguments = site.backup, "--gate", site.gate
+    for step in range(100):
+        site.lose(loss)
+        if (child := os.fork()) == 0:
+            remaining = iter(range(step))
+            with pytest.MonkeyPatch.context() as patch:
+                for owner, name in (os, "fsync"), (os, "replace"), (Path, "replace"), (Store, "write"):
+                    patch.setattr(owner, name, dying(getattr(owner, name), remaining))
+                os._exit(site.restore(*arguments, "--output", "first.backup")[0])
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        published = []
+        if site.node_dir.ledger.exists():
+            with site.running(is_followed=False) as ledger:
+                published = [ledger.store.block(height)[0].header for height in range(1, ledger.height + 1)]
+        assert site.restore(*arguments, "--output", "second.backup")[0] == ExitCode.OK
+        assert {*site.holds()} == {"quarantine early", "quarantine late", REVIEW}
+        with site.running(is_followed=False) as ledger:
+            assert all(ledger.store.block(header.height)[0].header == header for header in published)
+        assert not [*site.root.rglob(".restore.*")]
+        for backup in site.root.glob("*.backup"):
+            backup.unlink()
+        if code == ExitCode.OK:
+            break
+    assert 5 < step < 99
+
+
+def dying(function: Callable[..., Any], remaining: Iterator[int]) -> Callable[..., Any]:
+    """Wrap a function, so that the process ends without cleanup once `remaining` is exhausted."""
+
+    def wrapper(*arguments: Any, **keywords: Any) -> Any:
+        if next(remaining, None) is None:
+            os._exit(137)
+        return function(*arguments, **keywords)
+
+    return wrapper
