@@ -20,6 +20,7 @@ from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
 from replication.protocol.schema.call_details import CallDetails, ConversationId
+from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.grants import Grant as Grant
 from replication.protocol.schema.records import Cause as Cause
 from replication.protocol.schema.records import Explanation as Explanation
@@ -722,6 +723,16 @@ class VoterState(Struct, frozen=True):
     silent_ms: int
 
 
+MAX_OVERDUE_CLIENTS: Final = 8
+
+
+class OverdueClient(Struct, frozen=True):
+    """A client that still calls a node with a TLS certificate that it should have renewed."""
+
+    name: Name
+    expires_ms: Number
+
+
 class PinnedKey(Struct, frozen=True):
     """A client key that may cast a node's vote."""
 
@@ -854,7 +865,7 @@ class ClusterStatus(Struct, frozen=True):
     tally_quorum: int
     commit_quorum: int
     node_id: Name
-    voters: tuple[VoterState, ...]
+    voters: Annotated[tuple[VoterState, ...], Meta(max_length=MAX_VOTERS)]
     pending_commands: int
     counters: Counters
     version: str
@@ -889,6 +900,8 @@ class ClusterStatus(Struct, frozen=True):
     """A digest of the entries of this node's revocation list, or an empty string if it has none."""
     volume_shortfall_bytes: int = 0
     """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
+    overdue_clients: Annotated[tuple[OverdueClient, ...], Meta(max_length=MAX_OVERDUE_CLIENTS)] = ()
+    """The recent callers that should have renewed their TLS certificates, the longest overdue first."""
 
     def voter(self, voter_id: str) -> VoterState | None:
         """Return the state that the node reports for a voter, or None if the node does not list the voter."""

@@ -80,6 +80,9 @@ EXPIRED_RETRY_SECONDS: Final = 10.0
 WARN_EVERY_SECONDS: Final = 600.0
 """The interval at which an unchanged failure is logged again."""
 
+CA_WARNING_SECONDS: Final = 90 * 86_400
+"""How long before its expiry a CA deserves a warning. A rotation needs the root CA's key, which is kept offline."""
+
 _log = logging.getLogger(__name__)
 
 _renewers: Final[WeakSet[Renewer]] = WeakSet()
@@ -110,6 +113,17 @@ def renewal_time(certificate: bytes) -> float:
     """
     jitter = JITTER_FRACTION * pki.fingerprint(certificate)[0] / 255
     return pki.expiry(certificate).timestamp() - (1 / 3 - jitter) * pki.lifetime(certificate).total_seconds()
+
+
+def overdue_time(certificate: bytes) -> float:
+    """Return the Unix time after which a TLS certificate that is still in use shows that its renewal has failed.
+
+    Only the issuer signs with an intermediate CA, so a certificate without one is renewed by hand.
+    """
+    seconds = pki.lifetime(certificate).total_seconds()
+    if _intermediate_key(certificate):
+        return renewal_time(certificate) + seconds / 100
+    return pki.expiry(certificate).timestamp() - expiry_warning_seconds(seconds)
 
 
 class Renewer:

@@ -1,4 +1,4 @@
-"""The examination of a running cluster, which `acp doctor`, `acp status` and the console's Cluster page share.
+"""The examination of a running cluster, which `acp doctor`, `acp status`, the console and the notifier share.
 
 It needs only a viewer's TLS certificate, and changes nothing. `replication.admin.doctor` judges what it collects.
 """
@@ -17,12 +17,15 @@ from replication._util.addresses import split_address
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import (
+    EXECUTOR_IDLE_LIMIT_MS,
     Availability,
     CertificateState,
     DoctorFinding,
     Observations,
     Severity,
+    agreed_overview,
     diagnose,
+    most_common,
     prefixes_to_compare,
 )
 from replication.admin.doctor.doctor_outcomes import (
@@ -43,13 +46,12 @@ from replication.admin.doctor.doctor_policies import (
 )
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.config import genesis_of
-from replication.api.client.status import merge
-from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
+from replication.api.messages import ApproverInfo, ClusterStatus, Membership, ProbePermitRequest, Summary, VoterInfo
 from replication.enforcer.gate.cache import age_seconds, require_fresh
 from replication.enforcer.gate.sources import NodeSource, StatusListSource
 from replication.enforcer.gate.sync import Progress, StatusListSync
 from replication.enforcer.permits.transport import verdict_seconds
-from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
+from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError
 from replication.node.runtime.status import RpcReason
 from replication.protocol.schema.epochs import Voter
 from replication.protocol.schema.genesis import Genesis
@@ -77,6 +79,13 @@ async def examine_cluster(
         OperatorError: The client's own TLS credentials are invalid.
     """
     observed = await collect_observations(config, min(SURVEY_SECONDS, seconds), note)
+    return await examine_nodes(config, observed, seconds, note)
+
+
+async def examine_nodes(
+    config: ClientConfig, observed: Observations, seconds: float, note: Note
+) -> tuple[list[DoctorFinding], tuple[Endpoint, ...]]:
+    """Judge the observations, and test the nodes that have responded. The result is that of `examine_cluster`."""
     findings = [*diagnose(observed), *await _check_permits(config, observed, seconds, note)]
     findings += _check_policies(observed.statuses, note)
     online = online_endpoints(config, observed.statuses)
@@ -91,9 +100,14 @@ def _with_impact(unusable: list[DoctorFinding], sources: int) -> list[DoctorFind
 
 def online_endpoints(config: ClientConfig, statuses: Mapping[str, ClusterStatus]) -> tuple[Endpoint, ...]:
     """Return the endpoints of the nodes that have reported their status."""
-    addresses = {voter.id: voter.address for status in statuses.values() for voter in status.voters}
+    addresses = _addresses(statuses)
     addresses |= {endpoint.voter_id: endpoint.address for endpoint in config.endpoints}
     return tuple(Endpoint(addresses[node], node) for node in statuses if node in addresses)
+
+
+def _addresses(statuses: Mapping[str, ClusterStatus]) -> dict[str, str]:
+    """Return the address of each voter, as most nodes report it."""
+    return {voter.id: voter.address for voter in agreed_overview(statuses).status.voters} if statuses else {}
 
 
 def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[DoctorFinding]:
@@ -102,9 +116,12 @@ def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[D
     findings = []
     for problem, nodes in problems_by_nodes(running).items():
         impact = Availability.DEGRADED if problem.label == ERRORS else Availability.HEALTHY
-        findings.append(DoctorFinding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice, impact))
+        kind = "recent-policy-errors" if problem.label == ERRORS else f"policy-{problem.label}".replace(" ", "-")
+        findings.append(
+            DoctorFinding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice, impact, kind=kind)
+        )
     if running:
-        cluster = merge(statuses).status
+        cluster = agreed_overview(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
         for line in describe_checks(policies):
             note(line)
@@ -119,7 +136,7 @@ async def _check_permits(
     """Request a probe permit from each voter that is online, and wait up to `seconds` for the verdicts."""
     if not observed.statuses:
         return []
-    cluster = merge(observed.statuses).status
+    cluster = agreed_overview(observed.statuses).status
     quorum = cluster.commit_quorum
     voters: Sequence[Voter | VoterInfo] = () if observed.membership is None else observed.membership.voters
     if (epoch := observed.epoch) is not None:  # Use what an enforcement point uses, and not what one node claims.
@@ -168,7 +185,11 @@ async def check_node_lists(
                 await pass_gate(genesis, NodeSource(client, node))
         except TimeoutError:
             return DoctorFinding(
-                Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE
+                Severity.WARNING,
+                node,
+                f"the node sent no status list within {seconds:g} s",
+                NODE_ADVICE,
+                kind="status-list",
             )
         except ReplicationError as error:
             is_ignored = ignores_remote_errors and isinstance(error, RemoteError)
@@ -201,44 +222,71 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
     `seconds` is the timeout of each request.
     """
     requested_ms = host_time_ms()
-    membership = summary = approvers = epoch = None
-    changes_ms: list[int] = []
     async with AsyncClient(config, rounds=1, timeout_seconds=seconds) as client:
         statuses = await client.survey(timeout_seconds=seconds, up_to_date=True)
-        if statuses:
-            try:
-                membership = await client.voters()
-                summary = await client.summary()
-                start = max(0, (await client.audit_head()).audit_size - RECENT_ENTRIES)
-                page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR)
-                changes_ms = [entry.time_ms for entry in page.items]
-                approvers = await client.approvers()
-                epoch = await client.epoch()
-            except (RemoteError, VerificationError) as error:
-                note(f"Cannot read the audit log: {error}")
+        endpoints = client.endpoints  # The voters may have changed since a service loaded `config`.
+        online = {endpoint.voter_id for endpoint in endpoints} & statuses.keys()
+        reads = await asyncio.gather(*(_read_ledger(client, node, seconds, note) for node in sorted(online)))
         hashes = await _fetch_hashes(client, statuses, seconds)
-    addresses = {voter.id: voter.address for status in statuses.values() for voter in status.voters}
-    responding_addresses = {addresses.get(node) for node in statuses}
+    responding_addresses = set(map(_addresses(statuses).get, statuses))
     failures = {
         endpoint.voter_id: await asyncio.to_thread(_probe, endpoint)
-        for endpoint in config.endpoints
+        for endpoint in endpoints
         if endpoint.voter_id not in statuses and endpoint.address not in responding_addresses
     }
-    return Observations(
+    observed = Observations(
         statuses=statuses,
         requested_ms=requested_ms,
         failures=failures,
-        membership=membership,
-        summary=summary,
         cluster_id=genesis_of(config).cluster,
         client_certificate=CertificateState.of(config),
-        view_changes_ms=changes_ms,
         hashes=hashes,
-        approvers=approvers,
-        rules=None if epoch is None else epoch.rules,
-        epoch=epoch,
-        epochs=() if epoch is None else client.epoch_chain().epochs,
     )
+    if not any(reads):
+        return observed
+    memberships, summaries, changes_ms, approvers = zip(*filter(None, reads), strict=True)
+    epochs = client.epoch_chain()
+    return replace(
+        observed,
+        membership=most_common(
+            memberships,
+            lambda item: (
+                item.voters,
+                item.pending_voters,
+                [(each.id, requested_ms - each.requested_ms > EXECUTOR_IDLE_LIMIT_MS) for each in item.executors],
+            ),
+        ),
+        summary=most_common(summaries, lambda item: item.unconfirmed),
+        view_changes_ms=most_common(changes_ms),
+        approvers=most_common(approvers),
+        rules=epochs.latest.rules,
+        epoch=epochs.latest,
+        epochs=epochs.epochs,
+    )
+
+
+async def _read_ledger(
+    client: AsyncClient, node: str, seconds: float, note: Note
+) -> tuple[Membership, Summary, list[int], tuple[ApproverInfo, ...]] | None:
+    """Return one node's membership, summary, times of coordinator changes and approvers, or None if it fails.
+
+    These answers have no proof, so the doctor asks every node. The client also learns the epochs that the node proves.
+    """
+    try:
+        async with asyncio.timeout(3 * seconds):  # A faulty node must not hold up the examination.
+            await client.epoch(node=node)
+            start = max(0, (await client.audit_head(node=node)).audit_size - RECENT_ENTRIES)
+            page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR, node=node)
+            changes_ms = [entry.time_ms for entry in page.items]
+            return (
+                await client.voters(node=node),
+                await client.summary(node=node),
+                changes_ms,
+                await client.approvers(node=node),
+            )
+    except (ReplicationError, TimeoutError) as error:
+        note(f"Cannot read the audit log of {node}: {str(error) or 'the node is too slow'}")
+        return None
 
 
 async def _fetch_hashes(

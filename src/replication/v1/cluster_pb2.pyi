@@ -78,6 +78,7 @@ class ClusterStatus(_message.Message):
     RENEWAL_ERROR_FIELD_NUMBER: _builtins.int
     VOLUME_SHORTFALL_BYTES_FIELD_NUMBER: _builtins.int
     REVOCATION_DIGEST_FIELD_NUMBER: _builtins.int
+    OVERDUE_CLIENTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The ID of the cluster, which is the SHA-256 digest of its genesis file."""
     name: _builtins.str
@@ -158,6 +159,10 @@ class ClusterStatus(_message.Message):
     def policy(self) -> Global___PolicyInfo:
         """The policy of this node's voter."""
 
+    @_builtins.property
+    def overdue_clients(self) -> _containers.RepeatedCompositeFieldContainer[Global___OverdueClient]:
+        """Up to eight recent callers that should have renewed their TLS certificates, the longest overdue first."""
+
     def __init__(
         self,
         *,
@@ -192,14 +197,41 @@ class ClusterStatus(_message.Message):
         renewal_error: _builtins.str = ...,
         volume_shortfall_bytes: _builtins.int = ...,
         revocation_digest: _builtins.str = ...,
+        overdue_clients: _abc.Iterable[Global___OverdueClient] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "overdue_clients", b"overdue_clients", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class OverdueClient(_message.Message):
+    """A client that still calls a node with a TLS certificate that it should have renewed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name in the client's TLS certificate."""
+    expires_ms: _builtins.int
+    """The time at which the TLS certificate expires."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        expires_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OverdueClient: _TypeAlias = OverdueClient  # noqa: Y015
 
 @_typing.final
 class VoterState(_message.Message):

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from itertools import combinations
-from typing import Final
+from typing import Final, TypeVar
 
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
@@ -29,12 +29,14 @@ from replication.api.messages import (
     approver_policies,
     shadow_agents,
 )
-from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
+from replication.api.renewal import CA_WARNING_SECONDS, describe_seconds, expiry_warning_seconds, write_problem
 from replication.consensus.rules import max_byzantine_faults
-from replication.protocol.crypto.pki import expiry, lifetime
+from replication.protocol.crypto.pki import expiry, lifetime, verified_path
 from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.voting_rules import ClusterRules
+
+T = TypeVar("T")
 
 MAX_CLOCK_SKEW_MS: Final = 1_000
 """The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""
@@ -60,6 +62,16 @@ HOUR_MS: Final = 3600 * 1000
 RENEWAL_ADVICE: Final = "Run acp admin certs renew on its host. Without an issuer, add --ca-dir. No restart is needed."
 
 SUCCESSOR_ADVICE: Final = "create a successor cluster with acp admin recover, as operate/cluster-down.md describes."
+
+ADDRESS_ADVICE: Final = "If the voters' addresses have changed, reconnect them as operate/cluster-down.md describes."
+
+_CA_ADVICE: Final = {
+    "intermediate": (
+        "On the issuer's host, run acp admin issuer rotate --ca-dir CA_DIR. The warning ends at this client's next "
+        "renewal, or when you run acp admin certs renew for its directory."
+    ),
+    "root": "Rotate the CA with acp admin certs rotate, as operate/certificates.md describes.",
+}
 
 
 class Severity(StrEnum):
@@ -96,6 +108,8 @@ class DoctorFinding:
         message: A description of the problem, without a final period.
         advice: The recommended fix, in complete sentences.
         impact: The best availability with this problem. `DEGRADED` means that the nodes in `subject` fail tool calls.
+        kind: The name of the check, which stays the same while the wording changes. No node can choose it. It starts
+            with "recent-" if the check counts the events of the last five minutes.
     """
 
     severity: Severity
@@ -103,30 +117,41 @@ class DoctorFinding:
     message: str
     advice: str
     impact: Availability = Availability.HEALTHY
+    kind: str = ""
 
     @property
     def is_serious(self) -> bool:
         """Whether the cluster is not healthy with this problem."""
-        return self.severity is Severity.CRITICAL or self.impact is not Availability.HEALTHY
+        is_unrenewed = self.kind in ("certificate", "client-certificate")
+        return is_unrenewed or self.severity is Severity.CRITICAL or self.impact is not Availability.HEALTHY
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateState:
-    """The expiry time and the lifetime of a TLS certificate, and the reason why it cannot renew itself, if any."""
+    """The expiry time and the lifetime of a TLS certificate, and the reason why it cannot renew itself, if any.
+
+    `authorities` has the expiry times of the "root" CA and of any "intermediate" CA that the certificate depends on.
+    """
 
     expires_ms: int
     lifetime_ms: int
     renewal_error: str = ""
+    authorities: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def of(cls, config: ClientConfig) -> CertificateState:
         """Return the state of a client's certificate. Loading `config` has renewed the certificate if it was due."""
         files = followed_files(config)
         renewer = None if files is None else files.renewer
+        current = config if files is None else files.current()  # A service outlives the certificate that it loaded.
+        issuers = zip(
+            ("root", "intermediate"), verified_path(current.certificate, current.ca_certificate)[:0:-1], strict=False
+        )
         return cls(
-            round(expiry(config.certificate).timestamp() * 1000),
-            round(lifetime(config.certificate).total_seconds() * 1000),
+            round(expiry(current.certificate).timestamp() * 1000),
+            round(lifetime(current.certificate).total_seconds() * 1000),
             "" if renewer is None else renewer.error or write_problem(renewer.paths.tls_key.parent),
+            {name: round(ca.not_valid_after_utc.timestamp() * 1000) for name, ca in issuers},
         )
 
 
@@ -155,6 +180,7 @@ class Observations:
         rules: The current voting rules.
         epoch: The current epoch, if the client could verify it.
         epochs: All verified epochs, oldest first.
+        earlier: The statuses of the previous examination, if the caller examines the cluster repeatedly.
     """
 
     statuses: Mapping[str, ClusterStatus]
@@ -170,6 +196,22 @@ class Observations:
     rules: ClusterRules | None = None
     epoch: Epoch | None = None
     epochs: Sequence[Epoch] = ()
+    earlier: Mapping[str, ClusterStatus] = field(default_factory=dict)
+
+
+def most_common(answers: Iterable[T], meaning: Callable[[T], object] = lambda answer: answer) -> T:
+    """Return the first of the nodes' answers that has the most common meaning, so that correct nodes outvote a liar."""
+    meanings = [(meaning(answer), answer) for answer in answers]
+    return max(meanings, key=lambda item: sum(item[0] == other for other, _ in meanings))[1]
+
+
+def agreed_overview(statuses: Mapping[str, ClusterStatus]) -> ClusterOverview:
+    """Combine one or more statuses, with the voters and the quorums that most of the nodes report."""
+    witness = most_common(
+        sorted(statuses.values(), key=lambda status: -status.epoch),
+        lambda item: (item.n, item.f, item.tally_quorum, item.commit_quorum, [(v.id, v.address) for v in item.voters]),
+    )
+    return merge(statuses, preferred=witness.node_id)
 
 
 def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
@@ -186,9 +228,10 @@ def diagnose(observed: Observations) -> list[DoctorFinding]:
     """Run all health checks and return the findings, critical findings first."""
     findings = [*_check_reachability(observed), *_check_tls_expiry(observed)]
     if observed.statuses:
-        overview = merge(observed.statuses)
+        overview = agreed_overview(observed.statuses)
         findings += [
             *_check_quorum(overview),
+            *_check_commits(observed, overview.status),
             *_check_shadow_mode(observed),
             *_check_single_parties(observed, overview.status),
             *_check_volumes(observed),
@@ -215,6 +258,7 @@ def _check_shadow_mode(observed: Observations) -> Iterator[DoctorFinding]:
             "cluster",
             f"shadow mode is on for {names} at {', '.join(nodes)}: the policy blocks none of those tool calls",
             'Review the verdicts with acp permits. To enforce them, remove mode = "shadow" and run acp policy reload.',
+            kind="shadow-mode",
         )
 
 
@@ -273,6 +317,7 @@ def _check_revocation_lists(observed: Observations) -> Iterator[DoctorFinding]:
             "cluster",
             f"the revocation lists differ, so a revoked client may still have access: {'; '.join(groups)}",
             "Compare tls/revoked in the node directories, and add the missing entries with acp admin certs revoke.",
+            kind="revocation-lists",
         )
 
 
@@ -284,6 +329,7 @@ def _check_volumes(observed: Observations) -> Iterator[DoctorFinding]:
                 f"the volume is {math.ceil(status.volume_shortfall_bytes / 2**20)} MiB too small for the audit log and "
                 "the archives",
                 "Enlarge the volume, delete other files, or lower archive_mib or the voting rule audit_log_mib.",
+                kind="volume",
             )
 
 
@@ -296,8 +342,33 @@ def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
             (
                 "Check that the node is running (see its service log, or node.log in the node directory if you "
                 "used acp up). Then check the network and firewall between this host and the node."
-                + ("" if observed.statuses else " If all voters were replaced, see acp status --help.")
+                + (
+                    ""
+                    if observed.statuses
+                    else f" {ADDRESS_ADVICE} If all voters were replaced, see acp status --help."
+                )
             ),
+            Availability.HEALTHY if observed.statuses else Availability.UNAVAILABLE,
+            kind="unreachable",
+        )
+
+
+def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
+    """Report that more than f nodes have had pending commands, and no new block, since the previous examination."""
+    stalled = [
+        node
+        for node, status in observed.statuses.items()
+        if (before := observed.earlier.get(node))
+        and min(before.pending_commands, status.pending_commands)
+        and before.counters.blocks == status.counters.blocks
+    ]
+    if len(stalled) > cluster.f:
+        yield _critical(
+            "cluster",
+            f"the cluster commits no block, although commands are waiting at {', '.join(stalled)}",
+            "Check the nodes' disks, clocks and logs, and stop the coordinator so that another node takes over.",
+            Availability.UNAVAILABLE,
+            kind="no-commits",
         )
 
 
@@ -316,10 +387,12 @@ def _check_progress(observed: Observations) -> Iterator[DoctorFinding]:
         if votes.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{pluralize(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
             message = f"the node's votes are not reaching the audit log: {waiting}"
-            yield _critical(node, message, advice, Availability.DEGRADED)
+            yield _critical(node, message, advice, Availability.DEGRADED, kind="unrecorded-votes")
         if evidence.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{pluralize(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
-            yield _critical(node, f"the node cannot vote because evidence is missing: {waiting}", advice)
+            yield _critical(
+                node, f"the node cannot vote because evidence is missing: {waiting}", advice, kind="missing-evidence"
+            )
 
 
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
@@ -339,7 +412,9 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
     widespread = [key for key in sorted(nodes) if len(nodes[key]) > cluster.f]
     for key in widespread:
         voters = ", ".join(sorted(nodes[key]))
-        yield _warning("cluster", f"the key of {names[key]} can cast more than f votes: {voters}", advice)
+        yield _warning(
+            "cluster", f"the key of {names[key]} can cast more than f votes: {voters}", advice, kind="widespread-key"
+        )
     controlled = set[str]()
     holders = list[str]()
     while nodes and len(holders) < cluster.f and len(controlled) < cluster.tally_quorum:
@@ -351,6 +426,7 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
             "cluster",
             f"the keys of {' and '.join(holders)} can cast the votes of a quorum: {', '.join(sorted(controlled))}",
             f"A quorum should require at least {cluster.f + 1} different keys. Remove pins with acp node unpin.",
+            kind="pinned-quorum",
         )
 
 
@@ -360,7 +436,7 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
         for blocked in blocked_groups(
             approver_policies(observed.statuses), observed.approvers, observed.rules, cluster.f
         ):
-            yield _warning(blocked.subject, blocked.message, blocked.advice)
+            yield _warning(blocked.subject, blocked.message, blocked.advice, kind="approver-group")
 
 
 def _check_quorum(overview: ClusterOverview) -> Iterator[DoctorFinding]:
@@ -373,6 +449,8 @@ def _check_quorum(overview: ClusterOverview) -> Iterator[DoctorFinding]:
                 f"(quorum: {status.commit_quorum})"
             ),
             _quorum_advice(overview),
+            Availability.UNAVAILABLE,
+            kind="no-quorum",
         )
     elif overview.signing == status.commit_quorum and status.n > status.commit_quorum:
         yield _warning(
@@ -382,6 +460,7 @@ def _check_quorum(overview: ClusterOverview) -> Iterator[DoctorFinding]:
                 f"signing (quorum: {status.commit_quorum})"
             ),
             "Bring the missing nodes back. Do not move or restore the data of another node meanwhile.",
+            kind="last-fault",
         )
 
 
@@ -395,8 +474,8 @@ def _quorum_advice(overview: ClusterOverview) -> str:
             f"data was only moved away, stop them and put it back. Otherwise {SUCCESSOR_ADVICE}"
         )
     return (
-        "Start the missing nodes with their own data, or repair the network. A restore from a backup does not bring a "
-        f"quorum back. If too few nodes still have their data, {SUCCESSOR_ADVICE}"
+        f"Start the missing nodes with their own data, or repair the network. {ADDRESS_ADVICE} A restore from a backup "
+        f"does not bring a quorum back. If too few nodes still have their data, {SUCCESSOR_ADVICE}"
     )
 
 
@@ -414,12 +493,14 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
                     f"genesis file has {str(observed.cluster_id)[:16]}"
                 ),
                 "Compare the local genesis file with the node's genesis file, and replace the incorrect file.",
+                kind="other-cluster",
             )
         if state is not None and state.height < newest and not status.can_progress:
             yield _warning(
                 node,
                 f"the node is behind (block {state.height} of {newest}) and cannot reach a quorum",
                 "Check the network between this node and its peers.",
+                kind="behind",
             )
         if node in overview.signing_disabled_reason:
             yield _warning(
@@ -431,6 +512,7 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
                     if overview.can_decide
                     else "Only a quorum of the other voters can readmit a node. See the finding about the quorum."
                 ),
+                kind="not-signing",
             )
         if abs(skew) > MAX_CLOCK_SKEW_MS:
             yield _warning(
@@ -443,6 +525,7 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
                     "Run a time service such as chrony or systemd-timesyncd on both hosts. Nodes reject blocks "
                     "whose timestamp is too far in the future."
                 ),
+                kind="clock",
             )
     versions = group_by_key((status.version, node) for node, status in observed.statuses.items())
     if len(versions) > 1:
@@ -451,6 +534,7 @@ def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[
             "cluster",
             f"nodes run different versions: {listed}",
             "Finish the upgrade, one node at a time.",
+            kind="versions",
         )
 
 
@@ -487,6 +571,7 @@ def _check_audit_logs(observed: Observations) -> Iterator[DoctorFinding]:
                 "Run acp doctor again. If the problem persists, export the log with acp audit export --node "
                 f"{node} and check it with acp verify."
             ),
+            kind="withheld-entry",
         )
 
 
@@ -501,6 +586,7 @@ def _divergence(size: int, heads_by_node: Mapping[str, str]) -> DoctorFinding:
             "acp verify. Either more voters are Byzantine than the cluster tolerates, or a node reports a false "
             "head hash."
         ),
+        kind="divergence",
     )
 
 
@@ -508,23 +594,43 @@ def _check_tls_expiry(observed: Observations) -> Iterator[DoctorFinding]:
     for node, status in observed.statuses.items():
         state = CertificateState(status.certificate_expires_ms, status.certificate_lifetime_ms, status.renewal_error)
         yield from check_expiry(node, state, observed.requested_ms)
+        if clients := status.overdue_clients:
+            names = ", ".join(sorted({client.name for client in clients}))
+            when = _describe_expiry((min(client.expires_ms for client in clients) - observed.requested_ms) / 1000)
+            yield _warning(
+                node,
+                f"clients of the node have not renewed their TLS certificates, the first of which {when}: {names}",
+                "Check that the issuer is running. If it is, read the client's log. Without an issuer, run acp admin "
+                "certs renew with --ca-dir for the client's directory.",
+                kind="client-certificate",
+            )
     if observed.client_certificate is not None:
         yield from check_expiry(THIS_CLIENT, observed.client_certificate, observed.requested_ms)
 
 
 def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[DoctorFinding]:
-    """Report a TLS certificate that cannot renew itself, has expired, or is near the end of its lifetime."""
+    """Report a TLS certificate that cannot renew itself or is near the end of its lifetime, and CAs that expire."""
+    for name, expires_ms in state.authorities.items():
+        if (left := (expires_ms - now_ms) / 1000) < CA_WARNING_SECONDS:
+            message = f"the {name} CA {_describe_expiry(left)}, and all tool calls depend on it"
+            yield _warning(f"{name} CA", message, _CA_ADVICE[name], kind=f"{name}-ca")
     left = (state.expires_ms - now_ms) / 1000
     warning = expiry_warning_seconds(state.lifetime_ms / 1000)
     if not state.expires_ms or (left >= warning and not state.renewal_error):
         return
     severity = Severity.CRITICAL if left < min(warning / 2, 86_400) else Severity.WARNING
-    when = f"expires in {describe_seconds(left)}" if left > 0 else f"expired {describe_seconds(-left)} ago"
+    when = _describe_expiry(left)
     if state.renewal_error:
         message = f"the TLS certificate {when}, and cannot renew itself: {state.renewal_error[:1000].rstrip('.')}"
-        yield DoctorFinding(severity, owner, message, "Fix the cause. The renewal is retried automatically.")
+        # A client with a read-only directory knows of its problem before any renewal has failed.
+        kind = "read-only" if owner == THIS_CLIENT and 3000 * left > state.lifetime_ms else "certificate"
+        yield DoctorFinding(severity, owner, message, "Fix the cause. The renewal is retried automatically.", kind=kind)
     else:
-        yield DoctorFinding(severity, owner, f"the TLS certificate {when}", RENEWAL_ADVICE)
+        yield DoctorFinding(severity, owner, f"the TLS certificate {when}", RENEWAL_ADVICE, kind="certificate")
+
+
+def _describe_expiry(seconds: float) -> str:
+    return f"expires in {describe_seconds(seconds)}" if seconds > 0 else f"expired {describe_seconds(-seconds)} ago"
 
 
 def _check_membership(observed: Observations) -> Iterator[DoctorFinding]:
@@ -539,6 +645,7 @@ def _check_membership(observed: Observations) -> Iterator[DoctorFinding]:
                 "The voter joins automatically once its node has caught up, if the cluster has a quorum. To cancel "
                 f"the addition, run: acp admin voters remove {pending.id}"
             ),
+            kind="pending-voter",
         )
     voters = observed.membership.voters
     remedy = "give the voter a new key: run acp join with a token from acp admin issuer token node NAME --replace."
@@ -553,6 +660,7 @@ def _check_membership(observed: Observations) -> Iterator[DoctorFinding]:
                     "Treat the voter's host as compromised. Check the proof with acp audit export and acp verify, "
                     f"then {remedy}"
                 ),
+                kind="equivocation",
             )
 
 
@@ -566,6 +674,7 @@ def _check_activity(observed: Observations) -> Iterator[DoctorFinding]:
                 "List the changes with acp audit log --type coordinator. Check for a flapping node, a slow disk "
                 "or clock skew."
             ),
+            kind="view-changes",
         )
     summary = observed.summary
     membership = observed.membership
@@ -575,7 +684,9 @@ def _check_activity(observed: Observations) -> Iterator[DoctorFinding]:
                 "Check that acp service execute is running on the executor's host, and read its log. Gates do "
                 "not depend on the executor."
             )
-            yield _warning(executor.id, "the executor has not polled the status list in the last minute", advice)
+            yield _warning(
+                executor.id, "the executor has not polled the status list in the last minute", advice, kind="executor"
+            )
     if summary is not None and summary.unconfirmed and membership is not None:
         executor_note = "" if membership.executors else ", and the cluster has no executor"
         advice = (
@@ -593,4 +704,5 @@ def _check_activity(observed: Observations) -> Iterator[DoctorFinding]:
                 f"{pluralize(summary.unconfirmed, 'approved proposal')}{executor_note}"
             ),
             f"List the proposals with acp proposal list --unconfirmed. {advice}",
+            kind="unexecuted",
         )

@@ -27,21 +27,36 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
         if health.problem:
             problem, _, advice = health.problem.rpartition(". ")
             severity = Severity.CRITICAL if is_stalled else Severity.WARNING
-            yield DoctorFinding(severity, node, f"the node approves no checkpoint. {problem}", advice)
+            yield DoctorFinding(
+                severity, node, f"the node approves no checkpoint. {problem}", advice, kind="archives-unusable"
+            )
         elif health.days_left is not None and health.days_left <= WARNING_DAYS:
             yield DoctorFinding(
                 Severity.WARNING,
                 node,
                 f"at the current rate, {health.directory} is full in {pluralize(health.days_left, 'day')}",
                 "Move archives to other storage, or enlarge the volume and raise archive_mib.",
+                kind="archives-filling",
             )
         if health.damaged:
             files = ", ".join(str(Path(health.directory, name)) for name in health.damaged)
             advice = "Make each file readable for the node's user, or replace it with another voter's copy."
-            yield DoctorFinding(Severity.WARNING, node, f"these archives are damaged or unreadable: {files}", advice)
+            yield DoctorFinding(
+                Severity.WARNING,
+                node,
+                f"these archives are damaged or unreadable: {files}",
+                advice,
+                kind="archives-damaged",
+            )
         if filling := _filling(node, directories):
             blocks = ", ".join(f"{gap.first} to {gap.last}" for gap in health.gaps)
-            yield DoctorFinding(Severity.WARNING, node, f"the node's archives lack the blocks {blocks}", filling)
+            yield DoctorFinding(
+                Severity.WARNING,
+                node,
+                f"the node's archives lack the blocks {blocks}",
+                filling,
+                kind="archives-missing",
+            )
         if health.expired:
             yield DoctorFinding(
                 Severity.WARNING,
@@ -49,6 +64,7 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
                 f"evidence in the oldest {pluralize(health.expired, 'archive')} in {health.directory} has outlived "
                 "evidence_retention_days",
                 "Delete those archives, or move them to storage that may keep their evidence.",
+                kind="expired-evidence",
             )
 
 

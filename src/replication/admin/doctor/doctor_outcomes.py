@@ -63,6 +63,7 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: i
             Availability.IMPAIRED
             if len(refusing) >= quorum and operation == Operation.REVIEWS
             else Availability.HEALTHY,
+            kind="spent-quota" if is_own_quota else "refusal",
         )
 
 
@@ -71,6 +72,6 @@ def unusable_status_list(source: str, error: ReplicationError, advice: str) -> D
     if isinstance(error, StatusListUnusableError) and error.cause == "ahead":
         problem, _, fix = str(error).partition(". ")
         message = f"block time is ahead of the clock, so gates block all agents: {problem}"
-        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.")
+        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.", kind="block-time")
     message = f"gates that use only this source are blocking all agents: {error}"
-    return DoctorFinding(Severity.CRITICAL, source, message, advice)
+    return DoctorFinding(Severity.CRITICAL, source, message, advice, kind="status-list")

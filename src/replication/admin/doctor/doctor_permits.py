@@ -126,16 +126,17 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
             f"no permit can be issued: {passed} voters passed the permit probe (quorum: {quorum})",
             "Fix the problems that are reported for each node.",
             Availability.UNAVAILABLE,
+            kind="no-permit",
         )
     for node, probe in probes.items():
         if probe.failure:
             _, advice = _PROBLEMS.get(probe.code or "", ("", "Read the node's log."))
             message = f"the permit probe failed: {probe.failure.rstrip('.')}"
-            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED, kind="probe")
         elif probe.code is VerdictCode.POLICY_FAILED:
             advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
             message = f"the policy failed on the probe: {probe.answer}"
-            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, Availability.DEGRADED, kind="probe-policy")
         if probe.health is not None:
             yield from _check_health(node, probe.health)
     healths = {node: probe.health for node, probe in probes.items() if probe.health is not None}
@@ -147,18 +148,20 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[DoctorFinding]:
         if usage.quota in _QUOTAS and usage.used >= FULL_RATIO * usage.limit:
             name, advice = _QUOTAS[usage.quota]
             message = f"{name} is {100 * usage.used // usage.limit}% full{_owner('largest user', usage)}"
-            yield DoctorFinding(Severity.WARNING, node, message, advice)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, kind=usage.quota.replace("_", "-"))
     for problem in health.problems:
         if problem.cause == Problem.LOG_REPLACED:
             message = "the node has replaced its damaged verdict log, and has lost its earlier verdicts"
             advice = f"Check the node's disk. Then delete data/{REPLACED_FILE} in its directory to clear this warning."
-            yield DoctorFinding(Severity.WARNING, node, message, advice)
+            yield DoctorFinding(Severity.WARNING, node, message, advice, kind="verdict-log-replaced")
         # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
         if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             impact = Availability.HEALTHY if problem.cause in set(Problem) else Availability.DEGRADED
-            yield DoctorFinding(Severity.WARNING, node, message, advice, impact)
+            yield DoctorFinding(
+                Severity.WARNING, node, message, advice, impact, kind=f"recent-{problem.cause}".replace("_", "-")
+            )
 
 
 def _owner(label: str, item: QuotaUsage | PermitProblem) -> str:

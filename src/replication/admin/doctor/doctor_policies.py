@@ -43,7 +43,7 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
             f"Give at least {needed} voters a policy that is not manual, and run acp policy reload. If one "
             f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
         )
-        yield DoctorFinding(Severity.WARNING, "cluster", message, advice)
+        yield DoctorFinding(Severity.WARNING, "cluster", message, advice, kind="few-automatic-voters")
 
 
 def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[DoctorFinding]:
@@ -67,13 +67,14 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
             f"runs it: {', '.join(checks)}",
             _ADVICE,
+            kind="few-checks",
         )
     holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
     # A charge needs f + 1 verdicts, and a verdict with any other charge does not count.
     alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
     if len(policies) - len(alone) < quorum <= len(policies):
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
-        yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED)
+        yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED, kind="few-limits")
     # Voter functions are meant to differ. A node of release 0.4 has no function, and reports only `digest`.
     digests = {
         node: policy.shared_digest or policy.digest
@@ -82,7 +83,13 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     }
     if len(groups := _group(digests)) > 1:
         listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
-        yield DoctorFinding(Severity.WARNING, "cluster", f"the voters run different policies: {listed}", _ADVICE)
+        yield DoctorFinding(
+            Severity.WARNING,
+            "cluster",
+            f"the voters run different policies: {listed}",
+            _ADVICE,
+            kind="different-policies",
+        )
 
 
 def _group(values: Mapping[str, str]) -> dict[str, list[str]]:

@@ -31,6 +31,7 @@ from replication.admin.errors import IssuerError
 from replication.admin.issuer.registry import Registry, open_registry
 from replication.admin.issuer.tokens import Charter
 from replication.api.credentials import credential_paths
+from replication.api.renewal import CA_WARNING_SECONDS
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.genesis import Genesis
@@ -39,7 +40,7 @@ from replication.protocol.verify.genesis_file import load_genesis
 CLIENT_NAME: Final = "issuer"
 """The name under which the issuer proposes changes. No token can grant it."""
 
-EXPIRY_WARNING: Final = dt.timedelta(days=90)
+EXPIRY_WARNING: Final = dt.timedelta(seconds=CA_WARNING_SECONDS)
 """The time before the intermediate CA expires from which the issuer warns."""
 
 _CERTIFICATE_START: Final = b"-----BEGIN CERTIFICATE-----"

@@ -1108,6 +1108,8 @@ class AsyncClient:
             )
         except (RemoteError, ResponseError):
             return None
+        if status.node_id != endpoint.voter_id:  # A faulty node must not replace the report of another node.
+            return None
         # Any time between request and response is consistent with zero skew.
         nearest_ms = min(max(status.clock_ms, started_ms), host_time_ms())
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)

@@ -1,4 +1,4 @@
-"""The `acp service notify` command, which sends notifications about proposals."""
+"""The `acp service notify` command, which sends notifications about proposals and problems."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ def notify(
     state: Annotated[Path | None, "File that stores the delivery state. Default: next to the configuration."] = None,
     test: Annotated[bool, "Send a test notification to every configured URL and exit."] = False,
 ) -> CommandResult | None:
-    """Send chat, email or pager notifications about proposals.
+    """Send chat, email or pager notifications about proposals and problems.
 
-    The service sends a notification when a proposal needs a vote and when it is resolved. It needs a viewer
-    certificate. It covers every missing vote, or with --node only the vote of that node.
+    The service sends a notification when a proposal needs a vote and when it is resolved. It covers every missing vote,
+    or with --node only the vote of that node. It also sends the warnings of acp doctor about the whole cluster. It
+    needs a viewer certificate.
 
     The configuration file lists Apprise URLs, such as `urls = ["slack://...", "mailto://..."]`. This command requires
     the notify extra.

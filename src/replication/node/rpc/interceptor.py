@@ -43,6 +43,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
+from replication.api.messages import MAX_OVERDUE_CLIENTS, OverdueClient
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.pinned_keys import PinnedKeys
@@ -54,7 +55,7 @@ from replication.node.runtime.quotas import CALLER, NODE, CallerUsage, Concurren
 from replication.node.runtime.status import RpcReason, abort, failure_of, field_error, reason_for_field
 from replication.node.setup.directory import TlsFiles
 from replication.node.setup.voter_keys import VoterKeys
-from replication.protocol.crypto.pki import check_certificate, load_chain, verified_path
+from replication.protocol.crypto.pki import check_certificate, expiry, load_chain, verified_path
 from replication.protocol.crypto.revocation import certificate_entries, revocation_entries
 from replication.protocol.crypto.roles import Role
 from replication.protocol.errors import CertificateError, CertificateExpiredError, CertificateForeignError
@@ -81,6 +82,9 @@ RESTRICTED_METHODS: Final = frozenset(call.path for call in CALLS.values() if ca
 
 UNKNOWN_METHOD: Final = "/Other/Methods"
 """The placeholder path for all unknown methods. The usual quotas apply, because such calls cost as much as others."""
+
+RECENT_CALLER_SECONDS: Final = 90.0
+"""How long a client counts as running after a call. The issuer, which is the quietest service, calls once a minute."""
 
 
 @lru_cache(maxsize=MAX_FLEET_CONNECTIONS)  # Every connected caller is checked once a second, so all must fit.
@@ -194,6 +198,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self.consumed_bytes = Counter[str]()
         self.to_evict: set[str] = set()
         self.eviction_requested = asyncio.Event()
+        self._overdue: dict[str, tuple[float, Caller]] = {}
+        """The monotonic time and the caller of each client's latest call, if its TLS certificate was overdue."""
         self._cluster = voter_keys.cluster
         self._voter_keys = voter_keys
         self._trusted = trusted
@@ -270,6 +276,19 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                 "certificate and reconnect."
             )
 
+    def overdue_clients(self) -> tuple[OverdueClient, ...]:
+        """Return the running clients that have failed to renew their TLS certificates, the longest overdue first.
+
+        The doctor cannot reach a sidecar's host, so it learns of the failure from the nodes that the sidecar calls.
+        """
+        since = time.monotonic() - RECENT_CALLER_SECONDS
+        self._overdue = {uri: call for uri, call in self._overdue.items() if call[0] > since}
+        oldest = sorted((caller for _, caller in self._overdue.values()), key=lambda caller: caller.overdue_at)
+        return tuple(
+            OverdueClient(caller.identity.name, round(expiry(caller.certificate).timestamp() * 1000))
+            for caller in oldest[:MAX_OVERDUE_CLIENTS]
+        )
+
     def is_voter(self, caller: Caller) -> bool:
         """Return whether a caller has proved a voter key that is still current."""
         return bool(caller.voter_key) and caller.voter_key == self._voter_keys.key_of(caller.identity.name)
@@ -339,6 +358,12 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         account = CallerUsage(caller.account, cpu=self._cpu_limiter, is_voter=bool(caller.voter_key))
         CALLER.set(self._accounts.setdefault(account.name, account))
         self.check_certificate_of(caller)
+        self._overdue.pop(caller.identity.uri, None)
+        is_overdue = (
+            time.time() > caller.overdue_at and caller.identity.role is not Role.NODE
+        )  # Nodes report their own.
+        if is_overdue and len(self._overdue) < MAX_FLEET_CONNECTIONS:
+            self._overdue[caller.identity.uri] = time.monotonic(), caller
         if method == UNKNOWN_METHOD:
             raise RequestRejectedError(
                 RpcReason.UNIMPLEMENTED,

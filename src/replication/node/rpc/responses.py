@@ -318,6 +318,7 @@ def status(
     pinned_keys: Mapping[str, str],
     policy_info: messages.PolicyInfo,
     volume: Volume,
+    overdue_clients: tuple[messages.OverdueClient, ...],
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
     core = driver.core
@@ -364,6 +365,7 @@ def status(
         policy=policy_info,
         revocation_digest=_revocation_digest(tls.files.revoked),
         volume_shortfall_bytes=volume.shortfall,
+        overdue_clients=overdue_clients,
     )
 
 

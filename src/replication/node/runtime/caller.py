@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
@@ -11,6 +12,7 @@ import grpc
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.listener import MAX_FLEET_CONNECTIONS
+from replication.api.renewal import overdue_time
 from replication.protocol.crypto.pki import fingerprint, identity_from_certificate, key_digest, presented_chain
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import CertificateMalformedError
@@ -34,6 +36,8 @@ class Caller:
     """The SHA-256 hash of the public key in the TLS certificate, in hex. The handshake proves possession of the key."""
     voter_key: bytes = b""
     """The voter key that the caller has proved for this call, or empty bytes. Only calls between peers prove a key."""
+    overdue_at: float = math.inf
+    """The Unix time by which the caller should have renewed its TLS certificate."""
 
     @property
     def account(self) -> str:
@@ -90,4 +94,6 @@ def caller_with(presented: bytes) -> Caller:
         raise CertificateMalformedError(f"The TLS certificate chain is larger than {MAX_PEM_BYTES} bytes.")
     certificate = presented_chain(presented)
     identity = identity_from_certificate(certificate)
-    return Caller(identity, certificate, fingerprint(certificate), key_digest(certificate))
+    return Caller(
+        identity, certificate, fingerprint(certificate), key_digest(certificate), b"", overdue_time(certificate)
+    )

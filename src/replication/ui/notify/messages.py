@@ -13,8 +13,8 @@ from __future__ import annotations
 import datetime as dt
 import re
 import urllib.parse
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 from zoneinfo import ZoneInfo
@@ -23,6 +23,7 @@ from msgspec import Meta, Struct
 
 from agent_consensus.formats.escape import Escaped, concat, printable
 from agent_consensus.formats.quoting import quote
+from replication.admin.doctor.checks import DoctorFinding
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
@@ -83,17 +84,19 @@ class EventType(StrEnum):
     """The events that trigger a notification, from least to most urgent."""
 
     RESOLVED = "resolved"
-    """The cause of a pager incident no longer exists. This event goes only to pagers, regardless of `events`."""
+    """A warning, an outage or the cause of a pager incident has ended. This event is sent regardless of `events`."""
     DECIDED = "decided"
     """A proposal that triggered a `vote-needed` or `vote-reminder` notification has been decided."""
     VOTE_NEEDED = "vote-needed"
     """A proposal still needs a vote after `vote_delay_seconds`."""
     VOTE_REMINDER = "vote-reminder"
     """A proposal still needs a vote when half of its voting time has passed."""
+    WARNING = "warning"
+    """`acp doctor` has reported a problem for two minutes. The event is repeated daily while the problem lasts."""
     EXECUTION_OVERDUE = "execution-overdue"
     """No executor has reported success for an approved proposal within `execution_timeout_seconds`."""
     CLUSTER_UNAVAILABLE = "cluster-unavailable"
-    """The node has been unreachable, or unable to reach a quorum, for a minute."""
+    """The cluster has been unreachable, or unable to issue permits or commit blocks, for a minute. Repeated daily."""
 
     @property
     def severity(self) -> str:
@@ -101,7 +104,7 @@ class EventType(StrEnum):
         match self:
             case EventType.DECIDED | EventType.RESOLVED:
                 return "success"  # Pagers resolve the incident on "success".
-            case EventType.VOTE_NEEDED | EventType.VOTE_REMINDER:
+            case EventType.VOTE_NEEDED | EventType.VOTE_REMINDER | EventType.WARNING:
                 return "warning"
             case EventType.EXECUTION_OVERDUE | EventType.CLUSTER_UNAVAILABLE:
                 return "failure"
@@ -114,7 +117,8 @@ class NotifySettings(Struct, frozen=True):
     """The Apprise URLs of the destinations, such as "slack://..." or "mailto://...".
 
     At least one URL is required. The URLs contain credentials, so keep the file private. The placeholder `{incident}`
-    in a URL is replaced with a deduplication key for each proposal. PagerDuty URLs get this key automatically.
+    in a URL is replaced with a deduplication key for each proposal or subject of a warning. PagerDuty URLs get this key
+    automatically.
     """
     console: _Address | tuple[_Address, ...] = ()
     """The base URL of the web console, or a list of base URLs, used for links to proposals.
@@ -126,12 +130,10 @@ class NotifySettings(Struct, frozen=True):
         EventType.VOTE_REMINDER,
         EventType.DECIDED,
         EventType.EXECUTION_OVERDUE,
+        EventType.WARNING,
+        EventType.CLUSTER_UNAVAILABLE,
     )
-    """The events that trigger a notification.
-
-    The choices are "vote-needed", "vote-reminder", "decided", "execution-overdue" and "cluster-unavailable". The
-    default is all of them except "cluster-unavailable".
-    """
+    """The events that trigger a notification. The default has all the choices."""
     include_evidence: bool = False
     """Whether notifications include the first 600 characters of a proposal's evidence or of a tool call's arguments.
 
@@ -169,16 +171,20 @@ class Notification:
     Attributes:
         event: The type of the event.
         proposal: The affected proposal, or None for an event about the whole cluster.
-        problem: The cause of a `CLUSTER_UNAVAILABLE` event.
+        subject: The subject of an event without a proposal: a voter, a CA, the cluster, the notifier or an outage.
+        warnings: The subject's current warnings, by kind.
+        reported: The messages of the subject's warnings in the previous notification, by kind.
         epochs: The verified epochs, which are used to describe a governance change.
         missed: The ID of a proposal that was archived before its end was reported. `proposal` is then None.
     """
 
     event: EventType
     proposal: ProposalInfo | None = None
-    problem: str = ""
     epochs: EpochChain | None = None
     missed: str = ""
+    subject: str = ""
+    warnings: Mapping[str, DoctorFinding] = field(default_factory=dict)
+    reported: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def action(self) -> str:
@@ -269,8 +275,7 @@ class NotificationBuilder:
         if notification.missed:
             return f"Ended and archived: {_name(notification.missed)}"
         if proposal is None:
-            is_resolved = notification.event is EventType.RESOLVED
-            return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
+            return cut(_describe_warnings(notification)[0], 2 * MAX_HEADLINE_CHARS)
         subject = _subject(proposal, notification.epochs)
         if proposal.decided:
             is_late = notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
@@ -285,7 +290,10 @@ class NotificationBuilder:
         if notification.missed:
             return [f"The notifier missed the decision. On a node's host, run: acp show {_name(notification.missed)}"]
         if proposal is None:
-            return [f"Cause: {defang(_phrase(notification.problem))}", "For details, run: acp doctor"]
+            return [
+                *_describe_warnings(notification)[: 2 * MAX_NOTIFICATIONS_PER_MESSAGE],
+                "For details, run: acp doctor",
+            ]
         lines = [
             *_describe_request(proposal, notification.epochs),
             *(_describe_outcome(proposal, membership) if proposal.decided else self._reasons(proposal, membership)),
@@ -308,6 +316,20 @@ class NotificationBuilder:
         if reasons[MAX_FINDINGS:] or any(not gap.startswith(UNQUOTED) for gap in grounds.gaps):
             yield "There are more reasons. Read the whole call."
         yield "Without approval, the call does not run."
+
+
+def _describe_warnings(notification: Notification) -> list[str]:
+    """Return the lines about one subject: its new warnings, those that have ended, and those that continue.
+
+    A warning can contain a node's text, so it is quoted.
+    """
+    name = _name(notification.subject)
+    new, continuing = list[str](), list[str]()
+    for kind, warning in notification.warnings.items():
+        lines, start = (continuing, "Warning continues") if kind in notification.reported else (new, "Warning")
+        lines += f"{start} ({name}): {defang(_phrase(warning.message))}", f"Fix: {defang(_phrase(warning.advice))}"
+    ended = (message for kind, message in notification.reported.items() if kind not in notification.warnings)
+    return [*new, *(f"Resolved ({name}): {defang(_phrase(message))}" for message in ended), *continuing]
 
 
 def _explain(finding: FindingRecord, include_evidence: bool) -> Escaped:

@@ -9,7 +9,7 @@ are still relevant when it recovers. A state file prevents duplicates after a re
 sending a message and saving the file.
 
 Tool calls have their own polling loop, messages and backoff. An agent can open many of them, and must not be able to
-delay or bury the notification about a proposal to stop it.
+delay or bury the notification about a proposal to stop it. So do the doctor's warnings (`replication.ui.notify.watch`).
 
 Apprise is an optional dependency, so it is imported only in `create_services`.
 """
@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -44,6 +43,7 @@ from replication.ui.notify.messages import (
     NotifySettings,
     next_batch,
 )
+from replication.ui.notify.watch import Report, Watch, due_reports, record
 
 POLL_INTERVAL_SECONDS: Final = 1.0
 """The interval between polls of the node. The cost of a poll depends only on the number of open proposals."""
@@ -55,12 +55,6 @@ SEND_INTERVAL_SECONDS: Final = 5.0
 MAX_BACKOFF_SECONDS: Final = 300.0
 
 SEND_TIMEOUT_SECONDS: Final = 30.0
-
-OUTAGE_THRESHOLD_SECONDS: Final = 60.0
-"""How long an outage must last to trigger a notification. Restarts and view changes take less time."""
-
-CLUSTER: Final = "cluster"
-"""The key in `NotificationService.sent` for events that are not about a proposal."""
 
 INCIDENT: Final = "{incident}"
 """The URL placeholder for the deduplication key with which a pager groups the messages about one proposal."""
@@ -86,9 +80,11 @@ class NotificationService:
     is_pager: bool = False
     sent: dict[str, list[str]] = field(default_factory=dict)
     """The events already sent, by proposal id."""
+    reports: dict[str, Report] = field(default_factory=dict)
+    """The warnings already sent, by subject."""
 
-    def close(self, subject: str, proposal: ProposalInfo | None = None) -> list[Notification]:
-        """Stop tracking a proposal or outage that has ended, unless it still has an open pager incident.
+    def close(self, subject: str, proposal: ProposalInfo) -> list[Notification]:
+        """Stop tracking a proposal that has ended, unless it still has an open pager incident.
 
         If an incident is open, the result contains the notification that resolves it.
         """
@@ -174,21 +170,23 @@ class Notifier:
         """The IDs of the tracked proposals that are known to be tool calls."""
         self._missed: set[str] = set()
         """The IDs of the tracked proposals that were archived before their end was reported."""
-        self._outage = ""
+        self._watch = Watch(client.config)
         # The cluster ID comes from local files, so that incident keys stay the same while no node responds.
         self._cluster = genesis_of(client.config).cluster[:12]
-        self._last_healthy_at = time.monotonic()
-        """The monotonic time, in seconds, at which the cluster last had a quorum."""
         if state.exists():
             try:
-                sent = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str]]])
+                sent = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str] | Report]])
             except msgspec.DecodeError as error:
                 raise OperatorError(
                     f"The notification state file {state} is corrupt. Delete it to continue. Some notifications "
                     "may then be sent again."
                 ) from error
             for service in create_services:
-                service.sent = sent.get(service.key, {})
+                saved = sent.get(service.key, {}).items()
+                # Release 0.4 kept its outages under "cluster". The names of reports start with "!".
+                service.sent = {key: item for key, item in saved if isinstance(item, list) and key != "cluster"}
+                service.reports = {key[1:]: item for key, item in saved if isinstance(item, Report)}
+                self._watch.resume(service.reports)
 
     async def run(self) -> None:
         """Poll the node and deliver notifications until the task is canceled.
@@ -199,9 +197,9 @@ class Notifier:
         deliveries = (
             self._deliver_forever(service, collect)
             for service in self._services
-            for collect in (self._collect_due, self._collect_due_calls)
+            for collect in (self._collect_due, self._collect_due_calls, self._collect_due_warnings)
         )
-        await asyncio.gather(self._poll(), self._poll_calls(), *deliveries)
+        await asyncio.gather(self._poll(), self._poll_calls(), self._watch.run(), *deliveries)
 
     # ---------------------------------------------------------------------------------------------------------- polling
 
@@ -209,17 +207,9 @@ class Notifier:
         while True:
             self._client.config.check()
             try:
-                status = await self._client.status()
-                problem = "" if status.can_progress else f"{status.node_id} cannot reach a quorum"
                 self._snapshot = await self._fetch_snapshot()
-            except ReplicationError as error:
+            except ReplicationError:  # The watch reports the outage.
                 self._snapshot = None
-                problem = str(error)
-            if problem and not self._outage:
-                logger.warning("the cluster is unavailable: %s", problem)
-            if not problem:
-                self._last_healthy_at = time.monotonic()
-            self._outage = problem
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def _fetch_snapshot(self) -> _PolledState:
@@ -249,7 +239,7 @@ class Notifier:
         while True:
             try:
                 self._calls = await self._fetch_calls()
-            except ReplicationError:  # `_poll` reports the outage.
+            except ReplicationError:  # The watch reports the outage.
                 self._calls = None
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
@@ -279,7 +269,7 @@ class Notifier:
 
     def _tracked(self) -> set[str]:
         """Return the IDs of the proposals about which a destination was notified and may need further notifications."""
-        return {subject for service in self._services for subject in service.sent} - {CLUSTER}
+        return {subject for service in self._services for subject in service.sent}
 
     # ---------------------------------------------------------------------------------------------------------- sending
 
@@ -310,18 +300,9 @@ class Notifier:
     def _collect_due(self, service: NotificationService) -> list[Notification]:
         """Return the notifications to send to a destination now, except those about tool calls.
 
-        Proposals and outages that need no further notifications are no longer tracked.
+        Proposals that need no further notifications are no longer tracked.
         """
         notifications = []
-        if not self._outage:
-            # The snapshot is None before the first poll.
-            notifications += [] if self._snapshot is None else service.close(CLUSTER)
-        elif (
-            time.monotonic() >= self._last_healthy_at + OUTAGE_THRESHOLD_SECONDS
-            and service.sent.get(CLUSTER, [""])[-1] != EventType.CLUSTER_UNAVAILABLE
-        ):
-            wanted = EventType.CLUSTER_UNAVAILABLE in self._builder.settings.events
-            notifications += [Notification(EventType.CLUSTER_UNAVAILABLE, problem=self._outage)] * wanted
         for subject in self._missed & service.sent.keys():
             is_wanted = service.is_pager or EventType.DECIDED in self._builder.settings.events
             if is_wanted and EventType(service.sent[subject][-1]).severity != "success":
@@ -333,6 +314,10 @@ class Notifier:
     def _collect_due_calls(self, service: NotificationService) -> list[Notification]:
         """Return the notifications about tool calls to send to a destination now."""
         return self._due_in(self._calls, service)
+
+    def _collect_due_warnings(self, service: NotificationService) -> list[Notification]:
+        """Return the notifications about the doctor's warnings to send to a destination now."""
+        return due_reports(self._watch, service.reports, self._builder.settings.events, host_time_ms())
 
     def _due_in(self, snapshot: _PolledState | None, service: NotificationService) -> list[Notification]:
         if snapshot is None:
@@ -356,25 +341,30 @@ class Notifier:
             await self._with_details(notification) for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ] + notifications[MAX_NOTIFICATIONS_PER_MESSAGE:]
         membership = next((snapshot.membership for snapshot in (self._snapshot, self._calls) if snapshot), None)
-        title, text = self._builder.message(detailed, membership, host_time_ms())
         subjects = [
-            (notification.missed or CLUSTER) if notification.proposal is None else notification.proposal.id
+            (notification.missed or notification.subject) if notification.proposal is None else notification.proposal.id
             for notification in notifications
         ]
         if severity == "success" and not service.is_pager:
             severity = "info"  # Chat services would show a rejection with a green check mark.
         try:
+            title, text = self._builder.message(detailed, membership, host_time_ms())
             incident = f"acp-{self._cluster}-{subjects[0]}"
             if not await service.send(title=title, body=text, notify_type=severity, incident=incident):
                 return False
-        except Exception as error:  # A failure of one destination must not stop the others.
+        except Exception as error:  # Neither a destination nor a node's false data may stop the other messages.
             logger.warning("%s raised %s", service.name, type(error).__name__)  # The error text may contain the URL.
             return False
         for subject, notification in zip(subjects, notifications, strict=True):
-            service.sent.setdefault(subject, []).append(notification.event)
-        write_private(
-            self._state, msgspec.json.encode({destination.key: destination.sent for destination in self._services})
-        )
+            if notification.subject:
+                record(service.reports, notification, host_time_ms())
+            else:
+                service.sent.setdefault(subject, []).append(notification.event)
+        saved = {
+            each.key: {**each.sent, **{f"!{subject}": report for subject, report in each.reports.items()}}
+            for each in self._services
+        }
+        write_private(self._state, msgspec.json.encode(saved))
         logger.info("sent notification to %s: %s", service.name, title)
         return True
 
