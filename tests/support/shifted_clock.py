@@ -10,7 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.support.environment import program
+from tests.support.environment import require_programs
 
 DAY = 86_400
 
@@ -80,11 +80,12 @@ class ShiftedClock:
     """
 
     def __init__(self, directory: Path) -> None:
+        require_programs("cc", "as", "ld")
         self.day = 0.0
         self._file = directory / "clock"
         self._file.write_bytes(struct.pack("l", 0))
         library = directory / "clock.so"
-        command = [program("cc"), "-shared", "-fPIC", "-O", f'-DOFFSET_FILE="{self._file}"', "-xc", "-", "-o"]
+        command = ["cc", "-shared", "-fPIC", "-O", f'-DOFFSET_FILE="{self._file}"', "-xc", "-", "-o"]
         subprocess.run([*command, str(library), "-ldl"], input=_LIBRARY, text=True, check=True)
         self.environment = {"LD_PRELOAD": str(library)}
 

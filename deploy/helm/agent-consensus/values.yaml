@@ -203,7 +203,7 @@ console:
   # Default: requests of 50m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}
 
-# Sends notifications about proposals that need votes.
+# Sends notifications about proposals that need votes, and the doctor's warnings.
 notifier:
   # The Secret whose key `notify.toml` contains the configuration. Default: no notifier.
   configSecret: ""

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,10 +17,12 @@ import pytest
 from apprise.plugins import pagerduty
 from msgspec.structs import replace
 from tests.support.ui.webhooks import Webhook, webhook
+from tests.unit.admin.test_doctor import observations
 
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.api.messages import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
-from replication.errors import NotFoundError, OperatorError, UnavailableError, UsageError
-from replication.ui.notify import notifier
+from replication.errors import NotFoundError, OperatorError, UsageError
+from replication.ui.notify import notifier, watch
 from replication.ui.notify.messages import EventType, NotificationBuilder, NotifySettings
 from replication.ui.notify.notifier import Notifier, create_services
 
@@ -27,13 +30,27 @@ MINUTE_MS = 60_000
 VOTE_NEEDED = "Decision needed: terminate a-{}".format
 
 
+OUTAGE = DoctorFinding(Severity.CRITICAL, "node-2", "the node is unreachable", "Start it.", Availability.UNAVAILABLE)
+
+
+@dataclass
+class FakeConfig:
+    """The settings of a `FakeClient`, with the findings that each examination of its cluster has."""
+
+    findings: list[DoctorFinding] = field(default_factory=list)
+    discover_voters: bool = True
+    genesis = SimpleNamespace(cluster="c" * 64)
+
+    def check(self) -> None:
+        pass
+
+
 class FakeClient:
     """A fake cluster client with an in-memory set of proposals."""
 
     def __init__(self) -> None:
-        self.config = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
+        self.config = FakeConfig()
         self.proposals: dict[str, ProposalInfo] = {}
-        self.is_unreachable = False
 
     def open(self, number: int, action: str = "terminate") -> str:
         name = f"prop-{number:04d}"
@@ -47,11 +64,6 @@ class FakeClient:
     def approve(self, name: str) -> None:
         decided = {"status": ProposalStatus.DECIDED, "decision": Decision.APPROVED, "decided_ms": time.time() * 1000}
         self.proposals[name] = replace(self.proposals[name], **decided)
-
-    async def status(self) -> Any:
-        if self.is_unreachable:
-            raise UnavailableError("node-2 does not answer")
-        return SimpleNamespace(can_progress=True, node_id="node-2", approver_policy=None)
 
     async def voters(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
@@ -69,12 +81,13 @@ class FakeClient:
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in {
-        "POLL_INTERVAL_SECONDS": 0.01,
-        "SEND_INTERVAL_SECONDS": 0.1,
-        "OUTAGE_THRESHOLD_SECONDS": 0.1,
-    }.items():
-        monkeypatch.setattr(notifier, name, seconds)
+    async def examine(self: watch.Watch, config: FakeConfig) -> None:
+        self.update(config.findings, observations())
+
+    monkeypatch.setattr(notifier, "POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(notifier, "SEND_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(watch, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(watch.Watch, "_examine", examine)
 
 
 @pytest.fixture
@@ -159,20 +172,34 @@ def test_failing_notification_destination_does_not_delay_others(
     assert "secret-path" not in caplog.text
 
 
-def test_notifier_reports_an_unreachable_cluster(client: FakeClient, tmp_path: Path) -> None:
-    client.is_unreachable = True
-    with webhook() as approvers:
-        asyncio.run(
-            run(
-                client,
-                tmp_path / "s",
-                approvers,
-                until=lambda: bool(approvers.received),
-                events=(EventType.CLUSTER_UNAVAILABLE,),
-            )
-        )
-        assert approvers.titles == ["The cluster is unreachable or has no quorum"]
-        assert approvers.received[0]["message"] == 'Cause: "node-2 does not answer"\nFor details, run: acp doctor'
+def test_notifier_sends_a_warning_and_its_end_once_across_restarts(client: FakeClient, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    state.write_text("{}")
+
+    def run_until(noted: str, *messages: str) -> None:
+        client.config.findings = [
+            DoctorFinding(Severity.WARNING, "node-2", text, "Tell <!here>.", kind=text.split()[0]) for text in messages
+        ]
+        asyncio.run(run(client, state, chat, until=lambda: noted in state.read_text()))
+
+    with webhook() as chat:
+        run_until("disk", "disk full in 9 days")
+        run_until("clock", "disk full in 8 days", "clock wrong")
+        run_until('"warnings":{}')
+    assert [(item["type"], *item["message"].split("\n")[:-1]) for item in chat.received] == [
+        ("warning", 'Warning (node-2): "disk full in 9 days"', fix := 'Fix: "Tell [<]!here>."'),
+        ("warning", 'Warning (node-2): "clock wrong"', fix, 'Warning continues (node-2): "disk full in 8 days"', fix),
+        ("info", 'Resolved (node-2): "disk full in 8 days"', 'Resolved (node-2): "clock wrong"'),
+    ]
+
+
+def test_notifier_with_unprintable_proposal_still_reports_an_outage(client: FakeClient, tmp_path: Path) -> None:
+    name = client.open(1)
+    client.proposals[name] = replace(client.proposals[name], expires_ms=2**53, closes_ms=2**53)
+    client.config.findings = [OUTAGE]
+    with webhook() as chat:
+        asyncio.run(run(client, tmp_path / "state", chat, until=lambda: bool(chat.received)))
+    assert chat.titles == ['Warning (outage): "node-2: the node is unreachable"']
 
 
 def test_invalid_notification_url_is_not_leaked_in_error_or_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -218,11 +245,12 @@ def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
         assert events_until(second) == [f"trigger {first}", f"trigger {second}"]
         client.approve(first)
         assert events_until("execution-overdue") == [f"resolve {first}", f"trigger {first}"]
-        client.is_unreachable = True
-        assert events_until("cluster-unavailable") == ["trigger cluster"]
-        client.is_unreachable = False
+        client.config.findings = [OUTAGE]
+        assert events_until("!outage") == ["trigger outage"]
+        client.config.findings = []
+        assert events_until('"warnings":{}') == ["resolve outage"]
         client.proposals[first] = replace(client.proposals[first], status=ProposalStatus.EXECUTED)
-        assert events_until('"execution-overdue","resolved"') == ["resolve cluster", f"resolve {first}"]
+        assert events_until('"execution-overdue","resolved"') == [f"resolve {first}"]
 
 
 def test_notifier_with_flood_of_tool_calls_names_every_proposed_hold(client: FakeClient, tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ limit = { sum = "args.amount", max = 50000, window = "24h" }
 SERVICES = {
     "issuer": "replication.cli service issue --issuer-dir issuer",
     "node": "replication.cli node run --node-dir node-1",
-    "sidecar": "replication.cli sidecar --dir sidecar --listen 127.0.0.1:{port} --agent *",
+    "sidecar": "replication.cli sidecar --dir sidecar --listen unix:{root}/s --agent *",
     "notifier": "tests.support.ui.stepped_notifier --dir notifier --config notify.toml",
 }
 CERTIFICATES = ("node-1/tls/node.crt", "sidecar/clients/enforcer.crt", "notifier/clients/viewer.crt")
@@ -51,7 +51,7 @@ class Deployment:
         self.chat = chat
         self.clock = ShiftedClock(root)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._ports = dict(zip(("issuer", "node", "sidecar"), pick_free_ports(3), strict=True))
+        self._ports = dict(zip(("issuer", "node"), pick_free_ports(2), strict=True))
         self._environment = {**os.environ, **self.clock.environment, "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"}
 
     def install(self) -> None:
@@ -83,7 +83,7 @@ class Deployment:
         return done.stdout
 
     def start(self, name: str) -> None:
-        command = [sys.executable, "-m", *SERVICES[name].format(port=self._ports["sidecar"]).split()]
+        command = [sys.executable, "-m", *SERVICES[name].format(root=self.root).split()]
         with (self.root / f"{name}.log").open("ab") as log:
             output = subprocess.PIPE if name == "notifier" else log
             self.processes[name] = subprocess.Popen(
@@ -99,11 +99,10 @@ class Deployment:
         """Return whether a call under a limit gets a permit, which also needs a new block."""
         call = {"agent": "agent-7", "tool": "refund", "arguments": {"amount": 1}, "conversation": "c"}
         call["messages"] = [{"role": "user", "content": "Refund 1."}]
-        url = f"http://127.0.0.1:{self._ports['sidecar']}/v1/permit"
+        transport = httpx2.HTTPTransport(uds=str(self.root / "s"))
         try:
-            return bool(
-                httpx2.post(url, json=call, timeout=WAIT_SECONDS, trust_env=False).json().get("outcome") == "allowed"
-            )
+            with httpx2.Client(transport=transport, timeout=WAIT_SECONDS, trust_env=False) as client:
+                return bool(client.post("http://localhost/v1/permit", json=call).json().get("outcome") == "allowed")
         except httpx2.TransportError:
             return False
 
@@ -189,7 +188,7 @@ def lose_issuer(deployment: Deployment) -> None:
     outage = deployment.first_expiry()
     deployment.clock.go_to(outage - 25)
     until(deployment.allows_call, "calls still work")
-    deployment.expect("Warning (node-1)", "Warning (notifier)", "Check that acp service issue is running", ": sidecar")
+    deployment.expect("Warning (node-1)", "Warning (notifier)", "Check that acp service issue is running", 'sidecar"')
     assert deployment.acp("status --node-dir node-1").startswith("Degraded")
 
     deployment.stop("notifier")

@@ -26,6 +26,7 @@ from replication.api.messages import (
     FailedVote,
     LedgerRefusal,
     Membership,
+    OverdueClient,
     PolicyInfo,
     Summary,
     VoterInfo,
@@ -200,6 +201,34 @@ def test_doctor_with_short_lifetime_warns_only_after_the_renewal_was_due() -> No
     assert only_finding(state(25))[:2] == ("warning", "node-1")
     assert only_finding(state(10))[:2] == ("critical", "node-1")
     assert "the issuer is down" in only_finding(state(35, "the issuer is down"))[2]
+
+
+@pytest.mark.parametrize(
+    ("changes", "own", "expected"),
+    [
+        ({"renewal_error": "the issuer is down"}, {}, ("certificate", True)),
+        ({"overdue_clients": (OverdueClient("sidecar-1", NOW_MS + DAY_MS),)}, {}, ("client-certificate", True)),
+        ({}, {"renewal_error": "the issuer is down", "expires_ms": NOW_MS + 28 * DAY_MS}, ("certificate", True)),
+        ({}, {"renewal_error": "the directory is read-only"}, ("read-only", False)),
+        ({}, {"authorities": {"root": NOW_MS + 89 * DAY_MS}}, ("root-ca", False)),
+        ({}, {"authorities": {"intermediate": NOW_MS + 89 * DAY_MS}}, ("intermediate-ca", False)),
+    ],
+)
+def test_doctor_with_expiry_weeks_ahead_warns_and_counts_a_failed_renewal_as_serious(
+    changes: dict[str, Any], own: dict[str, Any], expected: tuple[str, bool]
+) -> None:
+    state = CertificateState(**{"expires_ms": NOW_MS + 80 * DAY_MS, "lifetime_ms": 90 * DAY_MS, **own})
+    (finding,) = diagnose(observations(statuses_with("node-1", **changes), client_certificate=state))
+    assert (finding.kind, finding.is_serious) == expected
+
+
+@pytest.mark.parametrize(("waiting", "blocks", "kinds"), [(2, 0, ["no-commits"]), (1, 0, []), (4, 1, []), (0, 0, [])])
+def test_doctor_reports_no_commits_only_if_commands_wait_at_more_than_f_nodes(
+    waiting: int, blocks: int, kinds: list[str]
+) -> None:
+    earlier = {node: status(node, pending_commands=int(node in NODES[:waiting])) for node in NODES}
+    later = {node: replace(item, counters=Counters(blocks=blocks)) for node, item in earlier.items()}
+    assert [finding.kind for finding in diagnose(observations(later, earlier=earlier))] == kinds
 
 
 def test_doctor_reports_why_a_node_has_stopped_signing() -> None:

@@ -8,12 +8,11 @@ import math
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import THIS_CLIENT, DoctorFinding, Severity
-from replication.api.client import ClientConfig, Endpoint
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.doctor import examine_cluster
 from replication.ui.text.policies import policy_problems
@@ -74,7 +73,7 @@ class Checkup:
 
     async def _examine(self) -> None:
         try:
-            findings, _ = await examine_cluster(self._config(), REQUEST_SECONDS, _log.debug)
+            findings, _ = await examine_cluster(self._cache.client.config, REQUEST_SECONDS, _log.debug)
         except Exception:  # The page must not keep an earlier clean result, whatever a faulty node has sent.
             _log.exception("cannot examine the cluster")
             findings = [DoctorFinding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
@@ -82,15 +81,6 @@ class Checkup:
         serious = [finding for finding in findings if finding.is_serious]
         self._report = CheckupReport(shown, len(findings) - len(shown), host_time_ms(), serious)
         self._ended = time.monotonic()
-
-    def _config(self) -> ClientConfig:
-        """Return the console's configuration with the current voters, which may have changed since it started."""
-        config = self._cache.client.config
-        if not config.discover_voters:
-            return config
-        known = {endpoint.voter_id: endpoint for endpoint in config.endpoints}
-        voters = self._cache.epochs.latest.voters
-        return replace(config, endpoints=tuple(known.get(item.id, Endpoint(item.address, item.id)) for item in voters))
 
 
 def for_viewers(
