@@ -44,7 +44,8 @@ def test_notifier_reports_pending_vote_approval_and_missing_execution(make_clust
     with webhook() as approvers, cluster.client() as client:
         settings = (
             f'urls = ["{approvers.url}"]\nconsole = "https://votes.example"\n'
-            "vote_delay_seconds = 0\nexecution_timeout_seconds = 0"
+            "vote_delay_seconds = 0\nexecution_timeout_seconds = 0\n"
+            'events = ["vote-needed", "decided", "execution-overdue"]'  # The doctor would report the executor.
         )
         write_private(directory / "notify.toml", settings.encode())
         assert run_acp("service", "notify", "--dir", str(directory), "--test").out == "JSON (URL 1): sent\n"

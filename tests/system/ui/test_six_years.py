@@ -33,7 +33,7 @@ content = ["amount"]
 limit = { sum = "args.amount", max = 50000, window = "24h" }
 """
 SERVICES = {
-    "issuer": "replication.cli service issue --issuer-dir issuer",
+    "issuer": "tests.support.admin.unlimited_issuer --issuer-dir issuer",
     "node": "replication.cli node run --node-dir node-1",
     "sidecar": "replication.cli sidecar --dir sidecar --listen unix:{root}/s --agent *",
     "notifier": "tests.support.ui.stepped_notifier --dir notifier --config notify.toml",
@@ -97,7 +97,12 @@ class Deployment:
 
     def allows_call(self) -> bool:
         """Return whether a call under a limit gets a permit, which also needs a new block."""
-        call = {"agent": "agent-7", "tool": "refund", "arguments": {"amount": 1}, "conversation": "c"}
+        call: dict[str, object] = {
+            "agent": "agent-7",
+            "tool": "refund",
+            "arguments": {"amount": 1},
+            "conversation": "c",
+        }
         call["messages"] = [{"role": "user", "content": "Refund 1."}]
         transport = httpx2.HTTPTransport(uds=str(self.root / "s"))
         try:

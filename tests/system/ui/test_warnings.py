@@ -1,11 +1,13 @@
-"""The notifier's watch on four real voters, of which one restarts, stops or lies."""
+"""The notifier's watch on four real voters that restart, stop, stall or lie."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import subprocess
+import sys
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -16,6 +18,7 @@ from tests.support.real_cluster import Cluster, until
 from replication.api import convert
 from replication.api.client import ClientConfig, transport
 from replication.api.messages import ClusterStatus, Membership, OverdueClient
+from replication.errors import RemoteError
 from replication.ui.notify.watch import Watch
 
 pytestmark = pytest.mark.cluster
@@ -39,6 +42,7 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
     cluster.start()
     cluster.decide("agent-7")
     assert not examine(cluster, watch, 6)
+    assert all(status.voters[0].height for status in watch._earlier.values()), "a block ends the wait for commits"
 
     cluster.stop("node-4")
     assert examine(cluster, watch, 5) == {("node-4", "unreachable"), ("cluster", "last-fault")}
@@ -47,6 +51,39 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
     assert "cluster-down.md" in watch.warnings["outage", "outage"].advice
     cluster.start()
     until(lambda: not examine(cluster, watch), "all warnings end")
+
+
+STALLED_NODE = """
+import sys
+from replication.cli.common.main import main
+from replication.protocol.ordering.block_builder import BlockBuilder
+BlockBuilder.collect = lambda *_: None
+BlockBuilder.collect_due_ms = None
+main(["node", "run", "--node-dir", sys.argv[1]])
+"""
+"""A node that signs and responds as usual, but never proposes a block."""
+
+
+def test_watch_with_reachable_quorum_that_commits_nothing_reports_an_outage(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(start=False)
+    watch = Watch(ClientConfig.from_directory(cluster.directory, "viewer"))
+    with ExitStack() as stack:
+        for node in cluster.ids:
+            process = stack.enter_context(
+                subprocess.Popen([sys.executable, "-c", STALLED_NODE, cluster.node_dir(node)])
+            )
+            stack.callback(process.kill)
+        cluster.wait_until_ready()
+        client = stack.enter_context(cluster.client())
+
+        def is_reported() -> bool:
+            with suppress(RemoteError):
+                client.propose("quarantine", "agent-7", node="node-4", timeout_seconds=1)
+            return ("outage", "outage") in examine(cluster, watch) and watch.warnings[
+                "outage", "outage"
+            ].kind == "no-commits"
+
+        until(is_reported, "the outage is reported")
 
 
 def distort(value: Any, chance: random.Random) -> Any:

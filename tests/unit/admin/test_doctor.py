@@ -222,13 +222,19 @@ def test_doctor_with_expiry_weeks_ahead_warns_and_counts_a_failed_renewal_as_ser
     assert (finding.kind, finding.is_serious) == expected
 
 
-@pytest.mark.parametrize(("waiting", "blocks", "kinds"), [(2, 0, ["no-commits"]), (1, 0, []), (4, 1, []), (0, 0, [])])
-def test_doctor_reports_no_commits_only_if_commands_wait_at_more_than_f_nodes(
-    waiting: int, blocks: int, kinds: list[str]
+@pytest.mark.parametrize(("nodes", "view", "kinds"), [(2, 2, ["no-commits"]), (1, 2, []), (4, 1, [])])
+def test_doctor_reports_no_commits_only_if_one_voter_cannot_be_the_cause(
+    nodes: int, view: int, kinds: list[str]
 ) -> None:
-    earlier = {node: status(node, pending_commands=int(node in NODES[:waiting])) for node in NODES}
-    later = {node: replace(item, counters=Counters(blocks=blocks)) for node, item in earlier.items()}
+    earlier = {node: status(node) for node in NODES}
+    later = {node: status(node, view=view if node in NODES[:nodes] else 0, pending_commands=1) for node in NODES}
     assert [finding.kind for finding in diagnose(observations(later, earlier=earlier))] == kinds
+
+
+def test_doctor_with_commands_waiting_at_the_only_voter_reports_no_commits_from_the_second_examination() -> None:
+    only = {"node-1": status("node-1", n=1, f=0, commit_quorum=1, pending_commands=1)}
+    for earlier, is_reported in (only, False), ({"node-1": replace(only["node-1"])}, True):
+        assert ("no-commits" in [item.kind for item in diagnose(observations(only, earlier=earlier))]) == is_reported
 
 
 def test_doctor_reports_why_a_node_has_stopped_signing() -> None:

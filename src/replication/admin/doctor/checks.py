@@ -180,7 +180,7 @@ class Observations:
         rules: The current voting rules.
         epoch: The current epoch, if the client could verify it.
         epochs: All verified epochs, oldest first.
-        earlier: The statuses of the previous examination, if the caller examines the cluster repeatedly.
+        earlier: The first status of each node since its latest block, if the caller examines the cluster repeatedly.
     """
 
     statuses: Mapping[str, ClusterStatus]
@@ -354,19 +354,22 @@ def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
 
 
 def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
-    """Report that more than f nodes have had pending commands, and no new block, since the previous examination."""
+    """Report that more than f nodes have seen more than f coordinators fail to commit a block.
+
+    Every correct coordinator commits at least one block. Waiting commands count only in a cluster that tolerates no
+    fault, because a faulty voter can submit commands that are not due yet.
+    """
     stalled = [
         node
         for node, status in observed.statuses.items()
-        if (before := observed.earlier.get(node))
-        and min(before.pending_commands, status.pending_commands)
-        and before.counters.blocks == status.counters.blocks
+        if (before := observed.earlier.get(node, status)) is not status
+        and (status.view - before.view > cluster.f or (status.pending_commands and not cluster.f))
     ]
     if len(stalled) > cluster.f:
         yield _critical(
             "cluster",
-            f"the cluster commits no block, although commands are waiting at {', '.join(stalled)}",
-            "Check the nodes' disks, clocks and logs, and stop the coordinator so that another node takes over.",
+            f"the cluster commits no block, although its nodes respond, according to {', '.join(stalled)}",
+            "Check the nodes' disks, clocks and logs, and the network between the nodes.",
             Availability.UNAVAILABLE,
             kind="no-commits",
         )

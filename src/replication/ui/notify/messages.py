@@ -261,7 +261,10 @@ class NotificationBuilder:
         ]
         if len(notifications) == 1:
             return parts[0][0], "\n".join(parts[0][1])
-        paragraphs = ["\n".join((headline, *details)) for headline, details in parts]
+        paragraphs = [
+            "\n".join(details if notification.subject else (headline, *details))  # A warning starts with its headline.
+            for notification, (headline, details) in zip(notifications, parts, strict=False)
+        ]
         if len(notifications) > MAX_NOTIFICATIONS_PER_MESSAGE:
             paragraphs.append(f"And {len(notifications) - MAX_NOTIFICATIONS_PER_MESSAGE} more: acp proposal list")
         urgent = max(

@@ -79,7 +79,7 @@ class Watch:
         self._config = config
         self._scores: dict[tuple[str, str], int] = {}
         """How often each warning was present, less how often it was absent, from 1 to its value in `EXAMINATIONS`."""
-        self._earlier: Mapping[str, ClusterStatus] = {}
+        self._earlier: dict[str, ClusterStatus] = {}
 
     def resume(self, reports: Mapping[str, Report]) -> None:
         """Keep the warnings of an earlier run open until enough examinations show that they have ended.
@@ -103,8 +103,12 @@ class Watch:
             await asyncio.sleep(INTERVAL_SECONDS)
 
     async def _examine(self, config: ClientConfig) -> None:
-        observed = replace(await collect_observations(config, SURVEY_SECONDS, _log.debug), earlier=self._earlier)
-        self._earlier = observed.statuses
+        observed = await collect_observations(config, SURVEY_SECONDS, _log.debug)
+        for node, status in observed.statuses.items():
+            before, now = self._earlier.setdefault(node, status).voter(node), status.voter(node)
+            if not (before and now and before.height == now.height):
+                self._earlier[node] = status
+        observed = replace(observed, earlier=self._earlier)
         findings, _ = await examine_nodes(config, observed, REQUEST_SECONDS, _log.debug)
         self.update(findings, observed)
 
