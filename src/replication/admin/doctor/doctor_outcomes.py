@@ -63,6 +63,7 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: i
             Availability.IMPAIRED
             if len(refusing) >= quorum and operation == Operation.REVIEWS
             else Availability.HEALTHY,
+            kind="spent-quota" if is_own_quota else "refusal",
         )
 
 
@@ -72,6 +73,6 @@ def unusable_status_list(source: str, error: ReplicationError, advice: str) -> D
         problem, _, fix = str(error).partition(". ")
         cause = "block time is ahead of the clock, so " * (error.cause == "ahead")
         message = f"{cause}gates block all agents: {problem}"
-        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.")
+        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.", kind="block-time" if cause else "rollback")
     message = f"gates that use only this source are blocking all agents: {error}"
-    return DoctorFinding(Severity.CRITICAL, source, message, advice)
+    return DoctorFinding(Severity.CRITICAL, source, message, advice, kind="status-list")
