@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backups import back_up, restore
 from replication.errors import OperatorError
+from replication.node.errors import NodeDirectoryInUseError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.protocol.schema.records import QuorumCertificate
@@ -76,9 +78,11 @@ def test_node_restored_from_backup_rejoins_cluster(approving_cluster: Cluster, t
     with pytest.raises(BackupError, match="exists"):
         back_up(node_dir, backup, None)
     cluster.decide("agent-2")  # The restored node must not contradict what it signed after the backup.
-    with pytest.raises(BackupError, match="already has a database"):
+    with pytest.raises(NodeDirectoryInUseError):
         restore(backup, node_dir, unexpected_prompt)
     cluster.kill("node-4")
+    with pytest.raises(BackupError, match="already has a database"):
+        restore(backup, node_dir, unexpected_prompt)
     shutil.rmtree(node_dir / "data")
     assert_corrupt_backups_are_rejected(backup, node_dir)
     shutil.rmtree(node_dir)
@@ -112,3 +116,19 @@ def test_node_restored_without_audit_log_rejoins_at_new_address(approving_cluste
     until(lambda: not cluster.settle().signing_disabled_reason, "node-3 signs again")
     cluster.decide("agent-5")
     assert len(cluster.settle().answered) == 4
+
+
+def test_doctor_warns_while_the_only_voters_newest_backup_is_from_an_earlier_epoch(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster(nodes=1)
+
+    def is_reported_after(name: str, passphrase: str | None = "a long passphrase", **options: bool) -> bool:
+        back_up(cluster.node_dir("node-1"), cluster.directory / name, passphrase, **options)
+        return any(finding["kind"] == "backup" for finding in cluster.acp("doctor", "--json").json)
+
+    assert not is_reported_after("first")
+    cluster.approve_command("repair-clock")
+    assert is_reported_after("without keys", None)
+    assert is_reported_after("without blocks", with_audit_log=False)
+    assert not is_reported_after("complete")

@@ -902,6 +902,8 @@ class ClusterStatus(Struct, frozen=True):
     """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
     overdue_clients: Annotated[tuple[OverdueClient, ...], Meta(max_length=MAX_OVERDUE_CLIENTS)] = ()
     """The recent callers that should have renewed their TLS certificates, the longest overdue first."""
+    has_outdated_backup: bool = False
+    """Whether this node is the only voter, and its newest complete backup is from an earlier epoch."""
 
     def voter(self, voter_id: str) -> VoterState | None:
         """Return the state that the node reports for a voter, or None if the node does not list the voter."""

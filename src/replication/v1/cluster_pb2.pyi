@@ -79,6 +79,7 @@ class ClusterStatus(_message.Message):
     VOLUME_SHORTFALL_BYTES_FIELD_NUMBER: _builtins.int
     REVOCATION_DIGEST_FIELD_NUMBER: _builtins.int
     OVERDUE_CLIENTS_FIELD_NUMBER: _builtins.int
+    HAS_OUTDATED_BACKUP_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The ID of the cluster, which is the SHA-256 digest of its genesis file."""
     name: _builtins.str
@@ -131,6 +132,8 @@ class ClusterStatus(_message.Message):
     """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
     revocation_digest: _builtins.str
     """A digest of the entries of this node's revocation list, or empty if it has none."""
+    has_outdated_backup: _builtins.bool
+    """Whether this node is the only voter, and its newest complete backup is from an earlier epoch and cannot be restored."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterState]:
         """The state of each voter, as this node observes it."""
@@ -198,10 +201,11 @@ class ClusterStatus(_message.Message):
         volume_shortfall_bytes: _builtins.int = ...,
         revocation_digest: _builtins.str = ...,
         overdue_clients: _abc.Iterable[Global___OverdueClient] | None = ...,
+        has_outdated_backup: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "overdue_clients", b"overdue_clients", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "has_outdated_backup", b"has_outdated_backup", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "overdue_clients", b"overdue_clients", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -234,7 +234,7 @@ def diagnose(observed: Observations) -> list[DoctorFinding]:
             *_check_commits(observed, overview.status),
             *_check_shadow_mode(observed),
             *_check_single_parties(observed, overview.status),
-            *_check_volumes(observed),
+            *_check_storage(observed),
             *_check_revocation_lists(observed),
             *_check_nodes(observed, overview),
             *_check_membership(observed),
@@ -321,7 +321,7 @@ def _check_revocation_lists(observed: Observations) -> Iterator[DoctorFinding]:
         )
 
 
-def _check_volumes(observed: Observations) -> Iterator[DoctorFinding]:
+def _check_storage(observed: Observations) -> Iterator[DoctorFinding]:
     for node, status in observed.statuses.items():
         if status.volume_shortfall_bytes:
             yield _warning(
@@ -330,6 +330,13 @@ def _check_volumes(observed: Observations) -> Iterator[DoctorFinding]:
                 "the archives",
                 "Enlarge the volume, delete other files, or lower archive_mib or the voting rule audit_log_mib.",
                 kind="volume",
+            )
+        if status.has_outdated_backup:
+            yield _warning(
+                node,
+                "the newest backup is from an earlier epoch, so it cannot restore the only voter",
+                "Take a new backup with acp node backup.",
+                kind="backup",
             )
 
 

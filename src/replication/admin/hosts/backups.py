@@ -119,6 +119,9 @@ class _Log(NamedTuple):
     lines: Iterable[bytes] = ()
 
 
+_NO_LOG: Final = _Log()
+
+
 class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     """The first line of a backup file."""
 
@@ -199,7 +202,7 @@ def back_up(
         )
     checked = check_node_dir(path, allow_expired=True)
     if not with_audit_log:
-        return _write_backup(checked, file, _Log(), passphrase)
+        return _write_backup(checked, file, _NO_LOG, passphrase)
     if may_lock:
         with (
             contextlib.suppress(NodeDirectoryInUseError),
@@ -532,6 +535,9 @@ def _write_backup(checked: CheckedNodeDirectory, file: Path, log: _Log, passphra
     with atomic_write(file, BackupError, private=True) as stream:
         stream.write(line + b"\n" + base64.b64encode(encrypted) + b"\n")
         stream.writelines(text + b"\n" for text in log.lines)
+    if passphrase is not None and log is not _NO_LOG:
+        with contextlib.suppress(OperatorError):  # The record only serves the doctor, so a read-only volume is fine.
+            write_file(checked.node_dir.last_backup, b"%d\n" % log.height)
     return log.height
 
 

@@ -34,7 +34,7 @@ from replication.ui.text.policies import ERRORS, describe_policy, policy_problem
 from replication.ui.text.status import ago, describe_shadow_mode
 
 NODE_LOCAL_FIELDS = {
-    *("revocation_digest", "overdue_clients"),
+    *("revocation_digest", "overdue_clients", "has_outdated_backup"),
     *("counters", "signing_disabled_reason", "suspected", "can_progress", "version", "volume_shortfall_bytes"),
     *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "certificate_lifetime_ms", "renewal_error", "policy"),
 }

@@ -319,6 +319,7 @@ def status(
     policy_info: messages.PolicyInfo,
     volume: Volume,
     overdue_clients: tuple[messages.OverdueClient, ...],
+    backup_height: int | None,
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
     core = driver.core
@@ -366,6 +367,7 @@ def status(
         revocation_digest=_revocation_digest(tls.files.revoked),
         volume_shortfall_bytes=volume.shortfall,
         overdue_clients=overdue_clients,
+        has_outdated_backup=epoch.n == 1 and backup_height is not None and backup_height < state.base_height,
     )
 
 

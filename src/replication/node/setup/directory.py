@@ -79,6 +79,7 @@ class NodeDirectory:
         self.ledger = path / "data" / "ledger.db"
         self.lock = path / "data" / "lock"
         self.archive_history = path / "data" / "archives.txt"
+        self.last_backup = path / "data" / "backup.txt"
         self.socket = path / SOCKET_PATH
         self.recordings = path / "recordings"
         self.pid = path / "node.pid"
@@ -91,6 +92,12 @@ class NodeDirectory:
     def archives(self, config: NodeConfig) -> Path:
         """Return the archive directory that the node's configuration names."""
         return self.path / config.archive_dir
+
+    def backup_height(self) -> int | None:
+        """Return the height of the newest backup that has both the keys and the audit log, or None if none is known."""
+        with contextlib.suppress(OSError, ValueError):
+            return int(self.last_backup.read_bytes())
+        return None
 
 
 @dataclass(frozen=True, slots=True)
