@@ -62,10 +62,7 @@ services:
       - |
         umask 077
         agents=$$(printf ' --agent %s' $${ACP_AGENTS:?Set it in .env to the names of your agents.})
-        founding="--rules /config/rules.toml"
-        if [ -e /config/recovery.json ]; then founding="--recovery /config/recovery.json"; fi
-        [ -s /tokens/node/token ] || acp admin issuer create --ca-dir /root-ca/ca --token-dir /root-ca/tokens \
-            --address "$${ACP_ISSUER_HOST:?Set it in .env to a name of this host.}:7443" --voter node-1 $$founding --expires 30d
+        create="acp admin issuer create --ca-dir /root-ca/ca --address $${ACP_ISSUER_HOST:?Set it in .env to a name of this host.}:7443"
         deliver() {
             directory=/tokens/$$1
             shift
@@ -73,6 +70,15 @@ services:
             "$$@" > "$$directory/token.part"
             mv "$$directory/token.part" "$$directory/token"
         }
+        # A host that replaces a lost one has been given the root CA and the genesis file, and founds no cluster.
+        if [ -e /root-ca/genesis.json ] && [ ! -s /tokens/node/token ]; then
+            cp /root-ca/genesis.json /root-ca/ca/
+            $$create
+            deliver node acp admin issuer token node node-1 --expires 30d
+        fi
+        founding="--rules /config/rules.toml"
+        if [ -e /config/recovery.json ]; then founding="--recovery /config/recovery.json"; fi
+        [ -s /tokens/node/token ] || $$create --voter node-1 $$founding --token-dir /root-ca/tokens --expires 30d
         deliver node cat /root-ca/tokens/node-1.token
         deliver console acp admin issuer token viewer console-1 --expires 30d
         deliver notifier acp admin issuer token viewer notifier-1 --expires 30d

@@ -193,6 +193,13 @@ def test_voter_release_has_one_voter_and_no_issuer_or_rbac(releases: Releases) -
     assert set(pods(releases["issuer"])) == {"acp-issuer", "acp-test"}
 
 
+def test_paused_voter_differs_only_in_the_command_of_its_init_container() -> None:
+    running, paused = (pods(render({**VOTER, "node": {"paused": value}}))["acp-node"] for value in (False, True))
+    commands = [" ".join(containers(pod)["join"].pop("command")) for pod in (running, paused)]
+    assert ["acp join" in command for command in commands] == [True, False]
+    assert running == paused
+
+
 def test_issuer_release_runs_console_and_notifier_with_tokens_that_it_creates() -> None:
     console = {"enabled": True, "origin": "https://votes.example.com", "tlsSecret": "web"}
     objects = render({**ISSUER, "console": console, "notifier": {"configSecret": "notify"}})

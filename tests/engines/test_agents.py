@@ -355,6 +355,50 @@ def early_token(deployment: Deployment) -> str:
     return deployment.agents.service_account_token(AGENT)
 
 
+class TestOutageOfTheOnlyVoter:
+    """These tests come first, because an outage would stop the second agent."""
+
+    @pytest.fixture(autouse=True)
+    def no_refusals(self) -> None:
+        """Replace the module's fixture, which starts the second agent."""
+
+    @pytest.mark.parametrize("loss", ["volume", "snapshot"])
+    def test_restore_keeps_the_cluster_and_a_later_hold(self, deployment: Deployment, loss: str) -> None:
+        heading = "Restore the only voter"
+        voter, agents = deployment.voters["node-1"], deployment.agents
+        pod = agents.pod(AGENT)["metadata"]["name"]
+
+        def status(agent: str) -> object:
+            gate = f"kubectl exec {pod} --container sidecar -- acp gate {agent} --dir enforcer --json"
+            return json.loads(agents.run(gate, check=False).stdout).get("status")
+
+        def decide(command: str) -> None:
+            voter.acp(f"vote {voter.acp(command)['id']} approve")
+
+        in_join = "kubectl exec acp-node-1 --container join --"
+        wait_until(
+            lambda: voter.run("kubectl exec acp-node-1 --container backup -- sh -c 'ls /backups/*Z.backup'"), "a backup"
+        )
+        if loss == "snapshot":  # The lab has no snapshots. A copy of the idle node stands in for one.
+            voter.run("kubectl exec acp-node-1 -- cp -a node snapshot")
+        decide(f"propose quarantine before-{loss}")
+        wait_until(lambda: status(f"before-{loss}") == "quarantined", "the sidecar has the hold")
+
+        voter.follow(heading, 0, page=CLUSTER_GUIDE)
+        if loss == "snapshot":
+            wait_until(lambda: voter.run(f"{in_join} sh -c 'rm -r node; mv snapshot node'"), "the pod is paused")
+        else:
+            voter.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
+        agents.follow(heading, 1, page=CLUSTER_GUIDE, POD=pod)
+        decide(voter.follow(heading, 2, page=CLUSTER_GUIDE).find(r"acp (propose release .*--seen \d+)"))
+
+        wait_until(lambda: status(AGENT) == "active", "the restriction has ended")
+        assert status(f"before-{loss}") == "quarantined"
+        assert voter.acp("status")["cluster_id"] == deployment.cluster_id
+        agents.run(f"kubectl delete pod {pod}")  # Its container may be waiting out a long back-off.
+        deployment.wait_for_agent()
+
+
 def test_join_with_another_service_account_or_audience_is_refused(deployment: Deployment, early_token: str) -> None:
     agents = deployment.agents
     assert deployment.join_with(early_token).code == 0

@@ -56,6 +56,7 @@ ELSEWHERE = {
     "Check the cluster",
     "Replace the first key",
     "Publish the status list",
+    "Restore the only voter",
 }
 """The headings that test_agents.py runs."""
 

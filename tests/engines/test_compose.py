@@ -25,6 +25,7 @@ CONSOLE = "console.example.com"
 JOIN_TOKEN = r"^acp1\.\S+"
 ADD_VOTERS = "6. Add three voters"
 MOVE = "7. Move the console and the agents"
+RESTORE = "Restore the only voter"
 
 OUTAGE_SECONDS = 75
 """Longer than a status list is valid, so a client that still depends on the first voter fails."""
@@ -202,13 +203,42 @@ def test_up_repeated_succeeds_and_keeps_the_containers(team: Team) -> None:
     assert compose(team.first, "ps --quiet") == containers
 
 
-def test_successor_from_the_backups_keeps_the_phone(team: Team) -> None:
+@pytest.mark.parametrize("loss", ["snapshot", "volume", "host"])
+def test_restore_of_the_only_voter_keeps_the_cluster_the_phone_and_a_later_hold(team: Team, loss: str) -> None:
+    host, volume = team.first, "/var/lib/docker/volumes/agent-consensus_node/_data/node"
+    cluster_id = json.loads(compose(host, "exec -T node acp status --json"))["cluster_id"]
+    backup = host.output("ls node-1-*Z.backup | tail -n 1", cwd="/var/backups/acp")
+    host.run(f"docker compose stop node; cp -a {volume} /root/{loss}; docker compose up --wait", cwd=DIRECTORY)
+    team.decide(f"quarantine before-{loss}", [host])
+    gate = f"exec -T sidecar acp gate before-{loss} --json"
+    wait_until(lambda: '"quarantined"' in compose(host, gate, check=False), "the sidecar has the hold")
+    team.guide.run(RESTORE, blocks=[1], hosts={"On the agent host": [host]})
+
+    compose(host, "down --volumes" if loss == "host" else "rm --stop --force node backup")
+    if loss == "snapshot":
+        host.run(f"rm -r {volume}; mv /root/{loss} {volume}; docker compose up --detach node", cwd=DIRECTORY)
+    elif loss == "volume":
+        host.run("docker volume rm agent-consensus_node")
+    steps = team.guide.run(RESTORE, blocks=[0, 2, 3] if loss == "host" else [2], env={"BACKUP": backup}, timeout=600)
+
+    team.decide(steps.find(r"acp propose (release .*--seen \d+)"), [host])
+    wait_until(lambda: team.outcomes() == ["allowed", "denied"], "the restriction has ended")
+    assert '"quarantined"' in compose(host, gate, check=False)
+    assert json.loads(compose(host, "exec -T issuer acp admin issuer list --json"))["cluster_id"] == cluster_id
+    team.review(host)
+
+
+def test_successor_from_the_backups_keeps_the_phone(team: Team, image: str) -> None:
     compose(team.first, "down --volumes")
-    team.guide.run("Recover from the loss of the only voter")
-    team.first.run("mv /var/backups/acp /var/backups/old")
+    team.first.run(f"""
+        docker run --rm --user 0 -v /var/backups/acp:/backups:ro -v /media/offline:/offline {image} \\
+            sh -c 'acp admin recover /backups/*.backup --genesis /offline/genesis.json --output-dir /offline/recovery'
+        install -m 644 /media/offline/recovery/recovery.json {DIRECTORY}/config/
+        mv /var/backups/acp /var/backups/old
+    """)
     team.start()
     team.add_notifier_and_backups()
-    team.decide("release '*' --seen 1", [team.first])
+    team.decide("release '*'", [team.first])  # The last backup has the restore's own review of every call.
     wait_until(lambda: team.outcomes() == ["allowed", "denied"], "the restriction has ended")
     team.review(team.first)
 

@@ -118,6 +118,8 @@ node:
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
   # The budget ignores other releases, so by default a drain also evicts a cluster's only voter.
   # maxUnavailable: 1
+  # Whether the pod waits in its init container, where you can restore the only voter. Mode: voter. Default: false.
+  # paused: false
 
 # Scheduled backups of each node to a second volume. Modes: trial and voter.
 backup:

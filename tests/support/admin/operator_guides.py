@@ -15,7 +15,7 @@ ENGINE_GUIDES: Final = (
 """The guides whose `sh` blocks all need Docker, Kubernetes or systemd."""
 
 ENGINE_SECTIONS: Final = {
-    "backup.md": ("Schedule daily backups",),
+    "backup.md": ("Schedule daily backups", "Restore the only voter"),
     "cluster-down.md": (
         "Publish the status list",
         "Follow the status list",

@@ -82,6 +82,7 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "prometheusRule": {"enabled": True}}, "serviceMonitor.enabled"),
     ({**TRIAL, "serviceMonitor": {"enabled": True}, "prometheusRule": {"enabled": True, "disabled": ["Typo"]}}, "Typo"),
     ({"mode": "issuer"}, "issuer.founders"),
+    ({**TRIAL, "node": {"paused": True}}, "node.paused"),
     ({**ISSUER, "node": {"maxUnavailable": 0}}, "node.maxUnavailable"),
     ({**ISSUER, "console": {"origin": "https://a.example.com", "tlsSecret": "a"}}, "console.enabled"),
     ({**ISSUER, "console": {"enabled": True, "tokenSecret": "a"}}, "console.tokenSecret"),

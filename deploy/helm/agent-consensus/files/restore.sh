@@ -1,39 +1,55 @@
 #!/bin/sh
-# Restores a node's backup onto a new volume, while the pod's init container waits to join.
+# Restores a node in the pod's init container, while that container waits to join or is paused by `node.paused`.
 #
-#   restore.sh [FILE]     Restore FILE, or the newest full backup in /backups, beside the node directory. The passphrase is
-#                         read from standard input.
-#   restore.sh --finish   Move a restored directory into place. The pod runs this before it joins.
+#   restore.sh [FILE] [OPTION...]   Restore FILE, or the newest backup in /backups, with the options of `acp node restore`.
+#                                   The passphrase is read from standard input.
+#   restore.sh --finish             Move a restored directory into place. The pod runs this before it joins.
 set -eu
+# On a new volume, the waiting join has put other keys into the node directory, so the restore goes beside it.
 restored=$ACP_NODE_DIR.restored
+# A restore writes this file last, and publishes none of the blocks that it has signed before that.
+database=$restored/data/ledger.db
 
 if [ "${1:-}" = --finish ]; then
-    if [ -d "$restored" ] && [ ! -e "$ACP_NODE_DIR/config.toml" ]; then
+    if [ -e "$database" ] && [ ! -e "$ACP_NODE_DIR/config.toml" ]; then
         rm -rf "$ACP_NODE_DIR"
         mv "$restored" "$ACP_NODE_DIR"
     fi
     exit 0
 fi
 
-if [ -e "$ACP_NODE_DIR/config.toml" ]; then
-    echo "error: $ACP_NODE_DIR already contains a node. Delete the pod's volume claim and the pod first." >&2
-    exit 1
-fi
-backup=${1:-$(find /backups -maxdepth 1 -name '*Z.backup' | sort | tail -n 1)}
-if [ -z "$backup" ]; then
-    echo "error: /backups contains no backup with keys. Copy one there with kubectl cp, or replace the voter." >&2
-    exit 1
-fi
 umask 077
+# An earlier run can outlive an interrupted `kubectl exec`.
+exec 9>"$restored.lock"
+flock 9
+
+if [ -e "$ACP_NODE_DIR/config.toml" ]; then
+    # The volume comes from a snapshot. It has the keys, so a backup of only the audit log will do.
+    target=$ACP_NODE_DIR pattern='*Z*.backup'
+else
+    target=$restored pattern='*Z.backup'
+    # The only voter must continue a database that an earlier run has signed, or it would sign a second history.
+    [ -e "$database" ] || rm -rf "$restored"
+fi
+case ${1:--} in
+-*)
+    backup=$(find /backups -maxdepth 1 -name "$pattern" | sort | tail -n 1)
+    if [ -n "$backup" ]; then
+        set -- "$backup" "$@"
+    elif [ "$target" = "$restored" ]; then
+        echo "error: /backups contains no backup with keys. Copy one there with kubectl cp, or replace the voter." >&2
+        exit 1
+    fi
+    ;;
+esac
+
 passphrase=$(mktemp -p /dev/shm)
-trap 'rm -rf "$passphrase" "$restored.part"' EXIT
+trap 'rm -f "$passphrase"' EXIT
 cat >"$passphrase"
-rm -rf "$restored" "$restored.part"
-if ! output=$(acp node restore "$backup" --node-dir "$restored.part" --passphrase-file "$passphrase" 2>&1); then
+if ! output=$(acp node restore "$@" --node-dir "$target" --passphrase-file "$passphrase" 2>&1); then
     printf '%s\n' "$output" >&2
     exit 1
 fi
-mv "$restored.part" "$restored"
-# The pod starts the node, so only the advice about outdated files and pinned keys applies.
-printf '%s\n' "$output" | sed -nE "/^(  |The settings|The backup)/{s|$restored.part|$restored|;p;}" >&2
-echo "Restored $backup. Delete the pod to start the node."
+# The pod starts the node, at the address that it had before.
+printf '%s\n' "$output" | sed -E '/^(The other nodes expect|Make sure that no other node)/d' >&2
+echo "To start the node, set node.paused=false if you have paused it, or else delete the pod."

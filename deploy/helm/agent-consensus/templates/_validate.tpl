@@ -23,7 +23,7 @@
   {{- fail (printf "The release name %q cannot be part of a Service's name. Use at most 40 lowercase letters, digits and hyphens, starting with a letter." .Release.Name) }}
 {{- end }}
 {{- $unused := dict
-  "trial" (list "voter" "issuer.founders" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret")
+  "trial" (list "voter" "node.paused" "issuer.founders" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret")
   "issuer" (list "voter" "node" "backup" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret" "networkPolicy.nodeEgress")
   "voter" (list "issuer" "publisher.enabled" "console.enabled") }}
 {{- range $path := get $unused $values.mode }}

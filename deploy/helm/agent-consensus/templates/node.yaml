@@ -102,7 +102,12 @@ spec:
       initContainers:
         - name: join
           {{- include "acp.container" . | nindent 10 }}
+          {{- if $node.paused }}
+          # The container never succeeds, because the node would then start.
+          command: [sh, -ec, 'trap "exit 1" TERM; echo "The node is paused."; while :; do sleep 1; done', join]
+          {{- else }}
           command: [sh, -ec, 'sh /config/restore.sh --finish; exec acp join "$@"', join]
+          {{- end }}
           args:
             - --wait
             - --token-file=/join/token
