@@ -118,6 +118,8 @@ def test_parse_scenario_with_every_table_returns_all_settings() -> None:
         (HEAD + "[cluster]\nrules = { max_status_list_age_ms = 1 }\n" + KILL, "cluster.rules: max_status_list_age_ms"),
         (HEAD + ADD + '[[faults]]\nkind = "latency"\n', "the voters cannot change"),
         (HEAD + ADD + '[[faults]]\nkind = "lose-cluster"\n', "the voters cannot change"),
+        (HEAD + '[[faults]]\nkind = "restore-voter"\n', "cluster.nodes = 1"),
+        (HEAD + '[cluster]\nnodes = 1\n[[faults]]\nkind = "restore-voter"\n' + ADD, "must be the only fault"),
         (HEAD + "[cluster]\nnamespaces = true\n" + ADD, "the voters cannot change"),
         (HEAD + '[random]\n[[random.faults]]\nkind = "replace-voters"\n', "only one at a time"),
         (HEAD + "[workload]\nduration_seconds = -1\n" + KILL, "`workload.duration_seconds`"),

@@ -10,8 +10,8 @@ import random
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import cycle
 from typing import Any, Final
@@ -81,6 +81,7 @@ class Agents:
     Attributes:
         first_id: The ID of the first call.
         sent: The distinct calls that were sent so far, by their position in `inputs.calls`.
+        used_after_copy: The calls that were approved before a copy of the voter was made, and ran after it.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Agents:
         self.records: list[CallRecord] = []
         self.first_id = 1
         self.sent: set[int] = set()
+        self.used_after_copy: list[ToolCall] = []
         self.permits = permits
         self.operators = operators
         self.now_ms = now_ms
@@ -140,11 +142,12 @@ class Agents:
         """Let each agent finish its current call, and start no other."""
         self._is_stopping = True
 
-    async def test_services(self, seconds: float) -> dict[str, str]:
+    async def test_services(self, seconds: float, *, keeps_epoch: bool = False) -> dict[str, str]:
         """Complete one new call for each plan, and then change the voting rules.
 
         Args:
             seconds: The time limit for the calls, and again for the change.
+            keeps_epoch: Whether to leave out the change, and with it the test of governance.
 
         Returns:
             For each of permits, reviews, holds and governance, why it does not work, or an empty string if it works.
@@ -152,7 +155,7 @@ class Agents:
         probes = {plan: asyncio.create_task(self._complete(plan)) for plan in self._plans}
         self._tasks += probes.values()
         await asyncio.wait(self._tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
-        problems = dict.fromkeys(("permits", "reviews", "holds", "governance"), "")
+        problems = dict.fromkeys(("permits", "reviews", "holds"), "")
         for plan, probe in probes.items():
             if not probe.done():
                 problems[_SERVICES.get(plan, "reviews")] = self._describe_timeout(plan, seconds)
@@ -160,6 +163,9 @@ class Agents:
             problems["permits"] = problems["permits"] or problems["reviews"]
         for error in await self.abandon():
             raise error
+        if keeps_epoch:
+            return problems
+        problems["governance"] = ""
         try:
             async with asyncio.timeout(seconds):
                 await self.operators.change_rules()
@@ -175,6 +181,26 @@ class Agents:
         except TimeoutError:
             return self._describe_timeout(plan, seconds)
         return ""
+
+    async def copy_during_approval(self, make_copy: Callable[[], Awaitable[None]]) -> None:
+        """Get a call approved, make a copy of the voter, and then run the call. Repeat this until the call has run."""
+        while not self.used_after_copy:
+            call = self.new_call(CallPlan.APPROVE)
+            async with self._turn_of(call), call.restricted_if_needed():
+                first = await call.request()
+                if first.event is Event.PENDING and await call.approve(first.proposal_id):
+                    await make_copy()
+                    if (await call.request(first.proposal_id)).event is Event.RAN:
+                        call.record.is_complete = True
+                        self.used_after_copy.append(call.call)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def allowed_calls(self) -> list[ToolCall]:
+        """Return a new call that the policy allows outright and one that fits a limit, if the policy has them."""
+        allowed = self._positions.get(VerdictValue.ALLOW)
+        calls = [self._calls[next(allowed)].call] if allowed else []
+        calls += [BUILT_IN_LIMIT.call(1)] if self.has_built_in_policy else []
+        return [structs.replace(call, idempotency_key=secrets.token_hex(16)) for call in calls]
 
     async def abandon(self) -> list[Exception]:
         """Cancel all calls, and return the exceptions of the agents that had failed."""
@@ -244,10 +270,13 @@ class Agents:
 
     async def _follow(self, plan: CallPlan) -> CallRecord:
         call = self.new_call(plan)
-        # A hold affects all calls of an agent and its sub-agents, so these calls must not overlap.
-        async with self._turns[call.record.agent.partition("/")[0]]:
+        async with self._turn_of(call):
             await call.follow_plan()
         return call.record
+
+    def _turn_of(self, call: Call) -> asyncio.Lock:
+        # A hold affects all calls of an agent and its sub-agents, so these calls must not overlap.
+        return self._turns[call.record.agent.partition("/")[0]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,12 +306,16 @@ class Call:
             case CallPlan.GRANT:
                 is_complete = await self._use_grant(await self.grant())
             case _:
-                async with self._hold("restrict", review=["*"]) if self.needs_restriction else nullcontext():
+                async with self.restricted_if_needed():
                     first = await self.request()
                     is_complete = first.event is Event.PENDING and await self._review(first.proposal_id)
         if self.record.find(Event.PENDING):
             await self._withdraw()  # A repeat is a new call, which would otherwise stay pending.
         self.record.is_complete = is_complete
+
+    def restricted_if_needed(self) -> AbstractAsyncContextManager[object]:
+        """Return a context in which the call goes to review, even if the policy allows it."""
+        return self._hold("restrict", review=["*"]) if self.needs_restriction else nullcontext()
 
     async def request(self, ended: str = "") -> Step:
         """Request the permit until the call runs, is refused, or is pending as a proposal other than `ended`."""

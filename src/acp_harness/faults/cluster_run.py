@@ -15,6 +15,7 @@ from acp_harness.faults.agents import Agents
 from acp_harness.faults.call_inputs import CallInputs
 from acp_harness.faults.checks import AuditLogExport, RunData
 from acp_harness.faults.injector import FaultInjector
+from acp_harness.faults.kinds.cluster_faults import RestoreVoter
 from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.operators import Operators
 from acp_harness.faults.outcome import (
@@ -43,12 +44,15 @@ class ProgressCallback(Protocol):
 
 
 class ClusterRun:
-    """A running cluster with its clients and its faults."""
+    """A running cluster with its clients and its faults. The histories and exports go into `directory`."""
 
-    def __init__(self, plan: RunPlan, inputs: CallInputs, cluster: ClusterUnderTest, admin: AsyncClient) -> None:
+    def __init__(
+        self, plan: RunPlan, inputs: CallInputs, cluster: ClusterUnderTest, admin: AsyncClient, directory: Path
+    ) -> None:
         scenario = plan.scenario
         self.plan = plan
         self.cluster = cluster
+        self.directory = directory
         self.expect = scenario.expect.scaled(cluster.slowdown)
         self.samples: list[Sample] = []
         self.injector = FaultInjector(
@@ -65,6 +69,7 @@ class ClusterRun:
         self.operators = Operators(admin, self.workload)
         self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs, cluster.now_ms)
         cluster.workload, cluster.operators, cluster.test_plan = self.workload, self.operators, self.agents.test_plan
+        cluster.copy_during_approval = self.agents.copy_during_approval
         self.services: dict[str, str] = {}
         self._healed_ms = 0.0
         self._converged_ms: float | None = None
@@ -88,7 +93,9 @@ class ClusterRun:
             await asyncio.sleep(TICK_SECONDS)
         await self.workload.stop()
         self._converged_ms = cluster.now_ms() if await self._converge() else None
-        self.services = await self.agents.test_services(self.expect.recovery_seconds)
+        # A change of the voting rules begins an epoch, after which `acp node restore` refuses the earlier copy.
+        keeps_epoch = any(isinstance(log.fault, RestoreVoter) for log in self.plan.schedule)
+        self.services = await self.agents.test_services(self.expect.recovery_seconds, keeps_epoch=keeps_epoch)
 
     async def collect(self) -> RunData:
         """Return the data for the checks, after `inject_and_recover`."""
@@ -116,8 +123,17 @@ class ClusterRun:
             doctor_findings=doctor_findings,
             commanded_proposals=frozenset(cluster.commanded_proposals),
             has_built_in_policy=self.agents.has_built_in_policy,
-            **await _fetch_results(cluster, self._healed_voters, cluster.directory.with_name("exports")),
+            **await _fetch_results(cluster, self._healed_voters, self.directory / "exports"),
         )
+
+    async def close(self) -> None:
+        """Cancel the clients and the faults, and save the histories."""
+        await asyncio.gather(
+            self.workload.abandon(), self.agents.abandon(), self.injector.close(), return_exceptions=True
+        )
+        write_lines(self.directory / "history.jsonl", self.workload.operations)
+        write_lines(self.directory / "calls.jsonl", self.agents.records)
+        write_lines(self.directory / "samples.jsonl", self.samples)
 
     async def monitor(self, progress: ProgressCallback) -> None:
         """Periodically detect exits of processes and pauses of the machine, and update the status line."""
@@ -164,19 +180,15 @@ async def cluster_run(
         admin = await cluster.connect("admin", timeout_seconds=scenario.workload.timeout_seconds)
         cluster.log_event = lambda text: progress(f"  {cluster.now_ms() / 1000:7.2f} s  {text}")
         cluster.began = began or cluster.began
-        run = ClusterRun(plan, inputs, cluster, admin)
+        run = ClusterRun(plan, inputs, cluster, admin, directory)
         background = asyncio.gather(sample(cluster, run.samples), run.monitor(progress))
         try:
             yield run
         finally:
             background_failed = background.done() and not background.cancelled()
             background.cancel()
-            await asyncio.gather(
-                background, run.workload.abandon(), run.agents.abandon(), run.injector.close(), return_exceptions=True
-            )
-            write_lines(directory / "history.jsonl", run.workload.operations)
-            write_lines(directory / "calls.jsonl", run.agents.records)
-            write_lines(directory / "samples.jsonl", run.samples)
+            await asyncio.gather(background, return_exceptions=True)
+            await run.close()
         if background_failed:
             background.result()  # Re-raises the background task's exception.
 

@@ -18,6 +18,8 @@ T = TypeVar("T", bound=Struct)
 RESULT_FILE: Final = "result.json"
 SUCCESSOR_DIR: Final = "successor"
 """The subdirectory of a run directory with the files of a successor cluster."""
+RESTORED_DIR: Final = "restored"
+"""The subdirectory of a run directory with the histories and exports from after a restore of the only voter."""
 MAX_VIOLATIONS_SHOWN: Final = 20
 """The maximum number of violations that one check reports in full."""
 

@@ -18,7 +18,7 @@ from acp_harness.faults.cluster_run import ClusterRun, ProgressCallback, cluster
 from acp_harness.faults.kinds.cluster_faults import backup_file
 from acp_harness.faults.kinds.fault import Effect
 from acp_harness.faults.kinds.storage_faults import remove_files
-from acp_harness.faults.outcome import SUCCESSOR_DIR
+from acp_harness.faults.outcome import SUCCESSOR_DIR, RunPlan
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import CommandError
@@ -81,7 +81,7 @@ async def replace_cluster(run: ClusterRun, log: FaultLog, inputs: CallInputs) ->
     await asyncio.gather(*(node.keep_down(log.fault.kind) for node in nodes))
     for node in nodes:
         remove_files(list(node.node_dir.data.iterdir()))
-    _record_effect(run, log, "killed all nodes and deleted their data")
+    record_effect(run, log, "killed all nodes and deleted their data")
     await run.cluster.sidecar.keep_down(log.fault.kind)
     try:
         await _found(run, log, inputs, run.cluster.directory.with_name(SUCCESSOR_DIR))
@@ -96,9 +96,7 @@ async def run_successor(
 ) -> RunData:
     """Start and test the successor, and return the data for its checks."""
     directory = old.cluster.directory.with_name(SUCCESSOR_DIR)
-    expect = Expectations(recovery_seconds=old.plan.scenario.expect.recovery_seconds, require_service=True)
-    plan = structs.replace(old.plan, scenario=structs.replace(old.plan.scenario, expect=expect), schedule=())
-    async with cluster_run(plan, inputs, directory, progress, old.cluster.began) as run:
+    async with cluster_run(without_faults(old.plan), inputs, directory, progress, old.cluster.began) as run:
         run.agents.first_id = len(old.agents.records) + 1
         try:
             async with asyncio.timeout(run.expect.recovery_seconds):
@@ -110,6 +108,12 @@ async def run_successor(
         return replace(await run.collect(), fault_periods=[(0.0, log.ended_ms)])
 
 
+def without_faults(plan: RunPlan) -> RunPlan:
+    """Return the plan for the part of a run that follows a loss, in which everything must work."""
+    expect = Expectations(recovery_seconds=plan.scenario.expect.recovery_seconds, require_service=True)
+    return structs.replace(plan, scenario=structs.replace(plan.scenario, expect=expect), schedule=())
+
+
 async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: Path) -> None:
     cluster = old.cluster
     genesis = cluster.directory / "genesis.json"
@@ -118,9 +122,7 @@ async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: 
     recovery = await cluster.acp("admin", "recover", *sources, "--genesis", genesis, "--output-dir", output)
     await cluster.acp("verify", output / "old-audit-log.jsonl", "--genesis", genesis)
     carried = recovery["predecessor"]
-    _record_effect(
-        old, log, f"acp admin recover took {len(carried['holds'])} holds from block {carried['list_height']}"
-    )
+    record_effect(old, log, f"acp admin recover took {len(carried['holds'])} holds from block {carried['list_height']}")
     policy = inputs.policy.file or inputs.policy.kind
     options = ("--nodes", str(len(cluster.voters)), "--policy", policy, "--recovery", recovery["file"])
     await cluster.acp("init", directory / "cluster", *options)
@@ -156,6 +158,7 @@ async def _check_carried(run: ClusterRun, last: LastState, violations: list[str]
     blocked.record.is_complete = True
 
 
-def _record_effect(run: ClusterRun, log: FaultLog, text: str) -> None:
+def record_effect(run: ClusterRun, log: FaultLog, text: str) -> None:
+    """Record an effect of a fault that the injector has already ended."""
     log.effects.append(Effect(run.cluster.now_ms(), text))
     run.cluster.log_event(f"{log.fault.kind} effect: {text}")

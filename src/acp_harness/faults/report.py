@@ -15,6 +15,7 @@ import msgspec
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
 from acp_harness.faults.outcome import (
     COLUMNS,
+    RESTORED_DIR,
     SUCCESSOR_DIR,
     CheckResult,
     RunResult,
@@ -83,7 +84,7 @@ def load_run(directory: Path) -> RunView:
     Raises:
         OperatorError: The result is missing, or a file is invalid.
     """
-    parts = directory, directory / SUCCESSOR_DIR
+    parts = directory, directory / SUCCESSOR_DIR, directory / RESTORED_DIR
     return RunView(
         read_result(directory),
         [item for part in parts for item in read_lines(part / "history.jsonl", Operation)],

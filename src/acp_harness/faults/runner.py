@@ -13,6 +13,7 @@ Each run writes a run directory:
     cluster/       The node directories, including keys. Kept only with `--keep-cluster`.
     recovery/      After a `lose-cluster` fault, the output of `acp admin recover`.
     successor/     After a `lose-cluster` fault, the histories, exports and logs of the successor cluster.
+    restored/      After a `restore-voter` fault, the histories and exports from after the restore.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from acp_harness.faults import recovery
+from acp_harness.faults import recovery, restore
 from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
 from acp_harness.faults.checks import RunData, run_checks
 from acp_harness.faults.cluster_run import ProgressCallback, cluster_run
 from acp_harness.faults.errors import InjectionError
-from acp_harness.faults.kinds.cluster_faults import LoseCluster
+from acp_harness.faults.kinds.cluster_faults import LoseCluster, RestoreVoter
 from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.outcome import (
     RESULT_FILE,
@@ -174,13 +175,18 @@ async def _run_and_check(
     """Create the cluster, run the workload and the faults, and return the results of the checks and the metrics."""
     inputs.write_policy()
     await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
+    successor = restored = None
     async with cluster_run(plan, inputs, directory, progress) as run:
         await run.inject_and_recover()
-        loss = next((log for log in plan.schedule if isinstance(log.fault, LoseCluster) and log.took_effect), None)
+        losses = (log for log in plan.schedule if isinstance(log.fault, LoseCluster | RestoreVoter))
+        loss = next((log for log in losses if log.took_effect), None)
         last_state = await recovery.prepare_loss(run, loss) if loss else None
         run_data = await run.collect()
-        is_replaced = loss and last_state and await recovery.replace_cluster(run, loss, inputs)
-    successor = None
+        is_replaced = False
+        if loss and last_state and isinstance(loss.fault, RestoreVoter):
+            restored = await restore.run_restored(run, last_state, loss, inputs)
+        elif loss and last_state:
+            is_replaced = await recovery.replace_cluster(run, loss, inputs)
     if loss and last_state and is_replaced:
         successor = await recovery.run_successor(run, last_state, loss, inputs, progress)
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
@@ -190,9 +196,12 @@ async def _run_and_check(
         votes = run_data.longest.votes_on_samples
         progress(f"  the voter function cast {len(votes)} votes, {sum(vote.late for vote in votes)} of them late")
     progress("running checks", transient=True)
-    checks = await asyncio.to_thread(run_checks, run_data)
-    for check in await asyncio.to_thread(run_checks, successor) if successor else ():
-        checks.append(structs.replace(check, name=f"successor {check.name}"))
+    # The only voter has no peer to agree with.
+    omitted = "agreement" if any(isinstance(fault, RestoreVoter) for fault in plan.scenario.faults) else ""
+    checks = []
+    for prefix, part in (("", run_data), ("successor ", successor), ("restored ", restored)):
+        results = await asyncio.to_thread(run_checks, part) if part else []
+        checks += [structs.replace(check, name=prefix + check.name) for check in results if check.name != omitted]
     return tuple(checks), _compute_metrics(run_data, run.samples, run.cluster)
 
 

@@ -207,7 +207,10 @@ def _problems(scenario: FaultScenario) -> Iterator[str]:
             )
         if any(fault.start_seconds or fault.duration_seconds or fault.permanent for fault in plan.faults):
             yield "random.faults are scheduled at random; remove start_seconds, duration_seconds and permanent"
+    restores = [fault for fault in scenario.all_faults if isinstance(fault, cluster_faults.RestoreVoter)]
     losses = [fault for fault in scenario.all_faults if isinstance(fault, cluster_faults.LoseCluster)]
+    if restores and (scenario.all_faults != (restores[0],) or plan or cluster.nodes > 1 or cluster.namespaces):
+        yield "fault restore-voter must be the only fault, in [[faults]], with cluster.nodes = 1 and no namespaces"
     if losses and (len(losses) > 1 or losses[0] not in scenario.faults or cluster.namespaces):
         yield "fault lose-cluster can occur only once, in [[faults]], and not with cluster.namespaces"
     required = {fault.requires for fault in scenario.all_faults}

@@ -10,8 +10,8 @@
 * audit log, false accusation: The independent verifier accepts the whole audit log, and only Byzantine voters are
   recorded as faulty (A2, A3, A6, A8).
 
-`late_votes` has the invariants of late votes, and `Host` checks that a policy's answer is final. `World` checks
-progress (A7) after it has healed a quorum.
+`late_votes` has the invariants of late votes, `rollbacks` checks that no gate reports a rollback, and `Host` checks that
+a policy's answer is final. `World` checks progress (A7) after it has healed a quorum.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import Any
 
 from acp_harness.simulation.host import Environment, Host
 from acp_harness.simulation.late_votes import LateVoteChecker
+from acp_harness.simulation.rollbacks import RollbackChecker, report_of
 from replication._util.codec import decode, encode, type_tag
 from replication.errors import VerificationError
 from replication.node.storage.database import Write
@@ -110,6 +111,8 @@ class Checkers:
         self._acknowledged: dict[str, int] = {}
         self._latest_ms = 0
         self._late_votes = LateVoteChecker(world)
+        self._rollbacks = RollbackChecker(world.engine, world.scenario.seed)
+        self._attesters = defaultdict[HeadAttestation, set[str]](set)
 
     def _violate(self, rule: str, detail: str) -> None:
         self._world.engine.violate(rule, detail)
@@ -149,6 +152,7 @@ class Checkers:
             )
         elif self.chain[header.height - 1] != header:
             self._violate("agreement", f"{host.endpoint} committed a conflicting block at height {header.height}")
+        self._rollbacks.served(host.endpoint, host.local_ms, report_of(committed.execution.state.epoch, header))
 
     def acknowledged(self, host: Host, outcome: CommandOutcome) -> None:
         if not host.is_faulty:
@@ -189,11 +193,22 @@ class Checkers:
                     "freshness", f"{host.endpoint} signed {_record(fresh)} after a COMMIT at a greater height"
                 )
 
+    def _count_attestation(self, host: Host, fresh: HeadAttestation) -> None:
+        """Show an attestation to the gates as soon as the Byzantine voters could complete its certificate."""
+        replica = host.core and host.core.replica
+        if replica and replica.head.hash == fresh.block and host.voter not in self._attesters[fresh]:
+            self._attesters[fresh].add(host.voter)
+            epoch = replica.epoch
+            if sum(voter in epoch for voter in self._attesters[fresh] | self._world.byzantine) >= epoch.quorum:
+                self._rollbacks.signed(report_of(epoch, replica.head, fresh.time_ms))
+
     def sent(self, host: Host, message: Message, *, is_durable: bool) -> None:
         """Check that a correct voter's outgoing statement is durable and conflicts with no earlier statement (A5)."""
         self._late_votes.sent(host, message)
-        if isinstance(message, Heartbeat) and message.fresh is not None and not (host.is_faulty or host.was_restored):
-            self._check_fresh(host, message.fresh.record)
+        if isinstance(message, Heartbeat) and message.fresh is not None and not host.is_faulty:
+            if not host.was_restored:
+                self._check_fresh(host, message.fresh.record)
+            self._count_attestation(host, message.fresh.record)
         signed = None if host.is_faulty else own_statement(message, host.voter)
         if signed is None:
             return

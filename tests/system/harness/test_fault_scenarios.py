@@ -132,7 +132,15 @@ def test_equivocation_proof_against_byzantine_node_verifies(
 
 @pytest.mark.parametrize(
     "name",
-    ["cluster-disks-full", "cluster-clock-step", "cluster-recovery", "catch-up-archive", "process-crash-archive"],
+    [
+        "cluster-disks-full",
+        "cluster-clock-step",
+        "cluster-recovery",
+        "cluster-restore-backup",
+        "cluster-restore-snapshot",
+        "catch-up-archive",
+        "process-crash-archive",
+    ],
 )
 def test_fault_of_the_whole_cluster_ends_with_every_service_working(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any

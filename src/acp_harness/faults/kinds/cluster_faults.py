@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+import sqlite3
 import time
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -15,8 +17,11 @@ from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.kinds.fault import Fault
 from acp_harness.faults.kinds.node_faults import InProcessFault
 from acp_harness.faults.settings import DAY
-from acp_harness.faults.testbed.cluster import FILLER_TARGET, ClusterUnderTest, CommandError
+from acp_harness.faults.testbed.cluster import COMMAND_SECONDS, FILLER_TARGET, ClusterUnderTest, CommandError
+from acp_harness.faults.testbed.nodes import POLL_SECONDS
+from replication._util.files import write_private
 from replication.api.client import AsyncClient
+from replication.enforcer.permits.store import STORE_FILE
 from replication.errors import RemoteError, ResponseError
 
 ARCHIVE_SECONDS: Final = 60.0
@@ -24,8 +29,18 @@ ARCHIVE_SECONDS: Final = 60.0
 
 
 def backup_file(cluster: ClusterUnderTest, voter: str) -> Path:
-    """Return the path of the backup that `lose-cluster` makes of a node."""
+    """Return the path of the backup that `lose-cluster` or `restore-voter` makes of a node."""
     return cluster.directory / f"{voter}.backup"
+
+
+def passphrase_file(cluster: ClusterUnderTest) -> Path:
+    """Return the path of the passphrase for the backups of `restore-voter`."""
+    return cluster.directory / "passphrase"
+
+
+def snapshot_dir(cluster: ClusterUnderTest) -> Path:
+    """Return the directory into which `restore-voter` copies the node directory and the sidecar's pending calls."""
+    return cluster.directory / "snapshot"
 
 
 class LoseCluster(Fault):
@@ -46,6 +61,63 @@ class LoseCluster(Fault):
             except CommandError as error:
                 raise InjectionError(str(error)) from error
             self.record_effect(f"{node.voter}: backed up at height {backup['height']}")
+
+
+class RestoreVoter(Fault):
+    """Copies the only voter under load, deletes its directory at the end of the run, and restores it from the copy.
+
+    After the copy, an agent uses an earlier approval, and operators approve another call and quarantine an agent.
+    Once `acp node restore` has run, every hold must be in force, no earlier approval or grant may count, and every
+    call must go to review until operators release `*`. The workload and the checks then run again with the same
+    sidecar. The check `agreement` is left out, because it needs two nodes, and governance is tested only after the
+    restore, because a copy from an earlier epoch cannot be restored.
+
+    This must be the only fault of a scenario with one node.
+    """
+
+    target: Literal["all"] = "all"
+    source: Literal["backup", "snapshot"] = "backup"
+    """The kind of copy: a `backup` from `acp node backup`, or a `snapshot` of the disk.
+
+    The node first runs from a snapshot without a repair. The sidecar must then report the rollback and refuse all
+    calls, even after the new history has outgrown the lost one, and after a restart with the snapshot's pending calls.
+    """
+    is_instantaneous = True  # The runner calls `restore` for the rest, after it has the first history to check.
+
+    async def inject(self) -> None:
+        write_private(passphrase_file(self.cluster), b"the passphrase of a temporary cluster")
+        try:
+            async with asyncio.timeout(COMMAND_SECONDS * self.cluster.slowdown):
+                await self.cluster.copy_during_approval(self._back_up if self.source == "backup" else self._snapshot)
+        except TimeoutError:
+            raise InjectionError("no call was approved before the copy and ran after it") from None
+
+    async def _back_up(self) -> None:
+        (node,) = self.nodes
+        file = backup_file(self.cluster, node.voter)
+        file.unlink(missing_ok=True)
+        options = ("--node-dir", node.node_dir.path, "--passphrase-file", passphrase_file(self.cluster))
+        backup = await self.cluster.acp("node", "backup", file, *options)
+        self.record_effect(f"{node.voter}: backed up at height {backup['height']}")
+
+    async def _snapshot(self) -> None:
+        (node,) = self.nodes
+        snapshot = snapshot_dir(self.cluster)
+        shutil.rmtree(snapshot, ignore_errors=True)
+        node.pause(self.fault_id)
+        try:
+            while node.state_letter() not in ("T", ""):  # A signal takes effect later.
+                await asyncio.sleep(POLL_SECONDS)
+            shutil.copytree(node.node_dir.path, snapshot / node.voter, ignore=shutil.ignore_patterns("*.sock"))
+        finally:
+            node.release(self.fault_id)
+        with (
+            closing(sqlite3.connect(self.cluster.directory / STORE_FILE)) as calls,
+            closing(sqlite3.connect(snapshot / STORE_FILE)) as copy,
+        ):
+            calls.backup(copy)
+        shutil.copymode(self.cluster.directory / STORE_FILE, snapshot / STORE_FILE)
+        self.record_effect(f"{node.voter}: took a snapshot of its directory and of the sidecar's pending calls")
 
 
 class Archive(Fault):

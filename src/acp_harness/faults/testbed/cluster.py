@@ -140,6 +140,8 @@ class ClusterUnderTest:
     operators: Operators = field(init=False)
     test_plan: Callable[[CallPlan, float], Awaitable[str]] = field(init=False)
     """The agents' `Agents.test_plan`."""
+    copy_during_approval: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = field(init=False)
+    """The agents' `Agents.copy_during_approval`."""
     _last_state: ClusterState | None = None
 
     def __post_init__(self) -> None:

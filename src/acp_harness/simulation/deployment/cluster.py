@@ -1,7 +1,7 @@
 """A cluster of real nodes in simulated processes, with the humans who operate it.
 
-Three invariants are checked here: correct nodes commit the same blocks, a node's files fit on its volume, and a node
-exits only if something else has filled that volume.
+Four invariants are checked here: correct nodes commit the same blocks, no gate takes their status lists for a rollback,
+a node's files fit on its volume, and a node exits only if something else has filled that volume.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from acp_harness.simulation.deployment.rpc import RpcNetwork
 from acp_harness.simulation.deployment.volume import SimulatedVolume
 from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.limit_invariant import SumLimit
+from acp_harness.simulation.rollbacks import RollbackChecker, report_of
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication._util.limits import PROTOCOL_VERSION
@@ -128,6 +129,7 @@ TIMING: Final = TimingSettings(idle_timeout_ms=2_000)
 """Slow heartbeats, which would otherwise be most of a run's work."""
 
 RESTART_SECONDS: Final = 2.0
+GATE_POLL_US: Final = 500_000
 
 ARCHIVE_INTERVAL_MS: Final = 1_000
 ARCHIVE_ROUNDS: Final = 400
@@ -173,12 +175,15 @@ class NodeHost:
         self.kill()
         for file in self.volume.directory.iterdir():
             file.unlink()
-        self.disk_replaced_ms = self.process.wall_ns() // 1_000_000
+        self.disk_replaced_ms = self.wall_ms()
         self.start()
 
     def reload(self) -> None:
         """Let the node's operator reload its policy."""
         self._cluster.humans.finish(self._cluster.operators.call(ReloadPolicyRequest(), node=self.voter))
+
+    def wall_ms(self) -> int:
+        return self.process.wall_ns() // 1_000_000
 
     def check_volume(self) -> None:
         if self.volume.node_bytes() > self.volume.size_bytes:
@@ -248,6 +253,7 @@ class Cluster:
         self.newest_entries: list[Entry] = []
         self.observers: list[Callable[[State], None]] = []
         self._devices = {name: SigningKey(self.rng.randbytes(32)) for name in APPROVERS}
+        self._rollbacks = RollbackChecker(engine, seed)
 
     def new_process(self, name: str) -> Process:
         self.processes.append(Process(self.engine, name, self.seed))
@@ -272,11 +278,20 @@ class Cluster:
             node = self.nodes[voter.id]
             configure(node.directory, listen=voter.address, timing=TIMING)
             node.start()
+        self._poll_status_lists()
         self.operators = AsyncClient(self.local_config(*self.correct))
         self.humans.block(1)
         for name, key in self._devices.items():
             change = EnrollApprover(DeviceSigned.by(key, Device(self.genesis.cluster, name, "laptop", "")))
             self.humans.finish(self.govern(change, name))
+
+    def _poll_status_lists(self) -> None:
+        for voter, node in self.nodes.items():
+            if node.driver is not None and voter in self.correct:
+                replica = node.driver.core.replica
+                attested_ms = 0 if replica.fresh is None else replica.fresh.record.time_ms
+                self._rollbacks.served(voter, node.wall_ms, report_of(replica.epoch, replica.head, attested_ms))
+        self.engine.after(GATE_POLL_US, self._poll_status_lists)
 
     def cut_from_peers(self, voter: str) -> None:
         """Let a node lag: it gets no blocks, but still answers enforcement points."""

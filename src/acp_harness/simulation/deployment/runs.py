@@ -41,6 +41,7 @@ WORK_SECONDS: Final = 8
 HOUR_MS: Final = 3_600_000
 CLOCK_STEPS_MS: Final = (HOUR_MS, 24 * HOUR_MS, 7 * 24 * HOUR_MS)
 SMALL_STEP_SECONDS: Final = 300
+IDLE_STEP_SECONDS: Final = 90
 
 CROWD: Final = 6
 """The number of operators' certificates that together exhaust a voter's share."""
@@ -180,6 +181,21 @@ def _step_clocks_briefly(direction: int, cluster: Cluster, agents: Agents) -> No
     cluster.humans.block(SMALL_STEP_SECONDS - 2 * WORK_SECONDS)  # The run waits for the remaining time.
 
 
+def _step_idle_clocks(cluster: Cluster, agents: Agents) -> None:
+    """Step all clocks ahead while no block is committed, correct them, and work until the false time has passed.
+
+    The attestations from the false time are then later than the blocks that follow them, as they are after a rollback.
+    """
+    cluster.humans.block(WORK_SECONDS)
+    for error_ms in (1000 * IDLE_STEP_SECONDS, 0):
+        cluster.engine.fired["clock step"] += 1
+        for process in cluster.processes:
+            process.clock_error_ms = error_ms
+        cluster.humans.block(WORK_SECONDS)
+    agents.work(WORK_SECONDS)
+    cluster.humans.block(IDLE_STEP_SECONDS)
+
+
 def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = False) -> None:
     """Let a false time date charges and a grant. After the repair, the charges count for one window, and no grant."""
     humans = cluster.humans
@@ -267,6 +283,7 @@ PLANS: Final = {
     "clocks ahead": Plan(partial(_step_clocks, 1), may_need_remedy=True),
     "clocks five minutes ahead": Plan(partial(_step_clocks_briefly, 1)),
     "clocks five minutes behind": Plan(partial(_step_clocks_briefly, -1)),
+    "clocks ahead while idle": Plan(_step_idle_clocks),
     "clocks behind": Plan(partial(_step_clocks, -1)),
     "clocks of the nodes ahead": Plan(partial(_step_clocks, 1, hosts="node"), may_need_remedy=True),
     "clock of the coordinator ahead": Plan(partial(_step_clocks, 1, hosts="node-1")),
