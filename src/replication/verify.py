@@ -17,7 +17,8 @@ counts again. An exported audit log is replayed entry by entry. A failed check r
 `UPGRADE_NEEDED`.
 
 **Limits.** A quorum of retired keys can forge history within its own epoch, so destroy keys after you replace them.
-A verifier that knows a later epoch (`EpochChain`) rejects only the forged blocks that follow the epoch's end.
+A verifier that knows a later epoch (`EpochChain`) rejects the forged blocks that follow the epoch's end, and every
+proof that today's faulty voters could have signed alone. A grown cluster's first voter can deceive any other verifier.
 A truncated audit log also verifies, so compare its head with those of several nodes.
 
 **Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature

@@ -590,7 +590,7 @@ def test_executor_after_a_termination_removes_the_pod_and_submits_a_receipt(depl
     wait_until(lambda: voter.acp(f"show {termination}")["status"] == "executed", "the receipt is in the audit log")
 
 
-@pytest.mark.parametrize("name", ["node-1", "node-4"], ids=["first key", "lost volume"])
+@pytest.mark.parametrize("name", ["node-1", "node-4"], ids=["founder", "later voter"])
 def test_voter_without_its_volume_is_replaced_with_one_command_and_the_votes(deployment: Deployment, name: str) -> None:
     lost = deployment.voters[name]
 
@@ -598,10 +598,7 @@ def test_voter_without_its_volume_is_replaced_with_one_command_and_the_votes(dep
         read = "kubectl logs acp-node-1 --container join"
         return wait_until(lambda: re.search(pattern, lost.run(read).stdout), f"the log has {pattern}", 300)[0]
 
-    if name == "node-1":
-        lost.follow("Replace the first key", page=CLUSTER_GUIDE)
-    else:
-        lost.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
+    lost.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
     command = logged(rf"acp admin issuer readmit {name} --key \w+")
     deployment.issuer.run(f"kubectl exec acp-issuer-0 -- {command}")
     deployment.approve(logged(PROPOSAL_ID), "Add the executor", 2, [voter for voter in VOTERS if voter != name])

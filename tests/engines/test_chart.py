@@ -54,7 +54,6 @@ ELSEWHERE = {
     "4. Enroll an approver's phone",
     "Add a voter",
     "Check the cluster",
-    "Replace the first key",
     "Publish the status list",
 }
 """The headings that test_agents.py runs."""

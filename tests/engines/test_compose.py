@@ -242,21 +242,6 @@ def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
     team.review(team.other)
 
 
-def test_first_key_is_destroyed_and_replaced(team: Team) -> None:
-    doctor = "exec node acp doctor --json"
-    assert "was the only voter" in compose(team.first, doctor, check=False)
-    with probe(team.first) as calls:
-        team.guide.run("8. Replace the first key")
-        assert (
-            team.first.output("find /var/lib/docker/volumes /var/backups/acp -name signing.pem -o -name '*.backup'")
-            == ""
-        )
-        team.start_voter(team.first, team.voters[1:])
-        calls.wait_for_grants(2)
-    assert calls.refusals == []
-    assert "was the only voter" not in compose(team.first, doctor, check=False)
-
-
 def test_quarantine_needs_votes_from_the_nodes_containers(team: Team) -> None:
     for action, outcome in (("quarantine", "denied"), ("release", "allowed")):
         team.decide(f"{action} agent-7", team.voters[:3])

@@ -374,12 +374,9 @@ def test_grown_cluster_without_its_first_host_works_for_five_minutes_and_after_r
     wait_until_healthy(deployment.nodes)
 
 
-def test_first_key_is_destroyed_and_replaced(deployment: Deployment, probe: PermitProbe) -> None:
+def test_first_voter_without_its_directory_is_replaced(deployment: Deployment, probe: PermitProbe) -> None:
     first, *others = deployment.nodes
-    doctor = "acp doctor --json"
-    assert "was the only voter" in first.run(doctor, check=False).stdout
-    deployment.guide("one-voter.md").run("11. Replace the first key")
-    assert first.output("find /var/lib/acp /var/backups/acp -name signing.pem -o -name '*.backup'") == ""
+    first.run("systemctl stop acp-node@node-1 && rm -r /var/lib/acp/node-1")
 
     guide = deployment.guide("membership.md")
     token = guide.run(REPLACE, blocks=[0], env={"NAME": "node-1"}).find(TOKEN)
@@ -387,7 +384,6 @@ def test_first_key_is_destroyed_and_replaced(deployment: Deployment, probe: Perm
     variables = {"PROPOSAL": joined.find(PROPOSAL)}
     guide.run(REPLACE, blocks=[2], hosts={"On three voters' hosts": others}, env=variables, stdin="y\n")
     wait_until_healthy(deployment.nodes)
-    assert "was the only voter" not in first.run(doctor, check=False).stdout
     assert len({voter["policy"]["digest"] for voter in acp(first, "status")["voters"]}) == 1
     first.run("systemctl start acp-backup@node-1")
 

@@ -237,7 +237,6 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
         approvers=approvers,
         rules=None if epoch is None else epoch.rules,
         epoch=epoch,
-        epochs=() if epoch is None else client.epoch_chain().epochs,
     )
 
 

@@ -25,7 +25,7 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.storage.database import Store, Write
-from replication.node.storage.proofs import decision_certificate, export_lines
+from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.protocol.crypto.keys import Signer, SigningKey
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.admission import split_evidence
@@ -80,6 +80,7 @@ from replication.protocol.schema.records import (
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import Export
 
 START_MS = 1_700_000_000_000
@@ -375,10 +376,22 @@ def grown_ledger() -> LedgerBuilder:
     builder = LedgerBuilder(1)
     for _ in range(3):
         builder.block()
-    for name in "x1", "x2", "x3":
+    return grow(builder)
+
+
+def grow(builder: LedgerBuilder, names: Iterable[str] = ("x1", "x2", "x3")) -> LedgerBuilder:
+    """Add voters to a ledger, and return it."""
+    for name in names:
         builder.change(Add(builder.voter(name)))
         builder.block(builder.rejoin(name))
     return builder
+
+
+def known_epochs(builder: LedgerBuilder) -> EpochChain:
+    """Return the epochs as a verifier that is up to date knows them."""
+    known = EpochChain(builder.genesis)
+    known.follow(tuple(epoch_proofs(builder.store, builder.epoch.number)))
+    return known
 
 
 def certify(

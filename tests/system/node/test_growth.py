@@ -10,7 +10,7 @@ import secrets
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -22,6 +22,9 @@ from tests.support.ui.webhooks import Webhook, webhook
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import ConnectionOptions
+from replication.errors import RemoteError
 
 pytestmark = pytest.mark.cluster
 
@@ -163,3 +166,51 @@ def test_successor_from_the_only_voters_backup_keeps_the_phone_and_resets_limits
         team.found(cluster, "--recovery", tmp_path / "recovery/recovery.json")
         assert team.used("node-1") == 0
         team.order_with_review()
+
+
+@pytest.mark.parametrize("is_archived", [False, True], ids=["blocks", "checkpoint"])
+def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_growth(
+    is_archived: bool, tmp_path: Path
+) -> None:
+    rules = tmp_path / "rules.toml"
+    rules.write_text("audit_log_mib = 64\ncheckpoint_interval_ms = 1000\n" * is_archived)
+    with closing(IssuedCluster(tmp_path / "cluster")) as cluster:
+        root = cluster.root
+        first = "--node-dir", root / "node-1"
+        cluster.create("--voter=node-1", "--executor=fence", "--rules", rules)
+        cluster.start_issuer()
+        cluster.found(["node-1"], ["fence"])
+        cluster.start_node("node-1")
+        cluster.wait_until_ready("node-1")
+        viewer = "--dir", cluster.client("viewer", "viewer")
+        early = cluster.json("propose", "terminate", "agent-7", *first)["id"]
+        cluster.approve(early, "node-1")
+        with ConnectionOptions(node_dir=root / "node-1").open() as client:
+            while is_archived and not client.audit_entries(0, 1).archived_size:
+                with suppress(RemoteError):  # The voter's share of the log can be full for a moment.
+                    client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1)
+        # The fifth voter starts when the first epoch is already outgrown.
+        for number, votes in enumerate((1, 2, 2, 3), 2):
+            proposal = cluster.join("node", f"node-{number}")["proposal_id"]
+            cluster.start_node(f"node-{number}")
+            cluster.approve(proposal, *("node-1", "node-2", "node-3")[:votes])
+            cluster.wait_until_ready(f"node-{number}")
+
+        done = tmp_path / "done"
+        cluster.start("fence", "service", "execute", "--node-dir", root / "fence", "--command", f"touch {done}")
+        wait_for(done.exists, "the executor to act")
+
+        certificate, log = tmp_path / "early.json", tmp_path / "audit.jsonl"
+        for source in first, viewer:
+            cluster.run("proposal", "certificate", early, "-o", certificate, *source)
+        cluster.run("audit", "export", "-o", log, *viewer)
+        node = "--node-dir", root / "node-2"
+        assert cluster.run("verify", certificate, *node, check=False).code == ExitCode.VERIFICATION
+        assert cluster.json("verify", certificate, log, *node)["authorizes"]
+
+        cluster.run("audit", "verify", *viewer)
+        cluster._environment["ACP_NODE_DIR"] = str(root / "node-1")
+        streamed = cluster.run("audit", "stream", *viewer)
+        assert early in streamed.stdout
+        assert "entries_archived" not in streamed.stdout
+        assert "lacks" not in cluster.run("audit", "report", *viewer).stderr

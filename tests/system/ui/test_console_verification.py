@@ -19,6 +19,7 @@ from replication.errors import ConflictError, UnavailableError
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.ui.console import verification
 from replication.ui.console.verification import Comparison, Verification, Verifier
+from replication.verify import EpochChain
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +69,7 @@ class Nodes:
 def verify(nodes: Nodes) -> Verification:
     async def run() -> Verification:
         verifier = Verifier(cast("AsyncClient", nodes))
-        verifier.start(RECORDER.genesis, "node-1", VOTERS)
+        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
         assert verifier.latest is not None
         while not verifier.latest.finished_ms:
             await asyncio.sleep(0.01)
@@ -136,12 +137,12 @@ def test_verifier_while_running_starts_no_second_job_and_can_be_canceled(monkeyp
 
         monkeypatch.setattr(asyncio, "create_subprocess_exec", record)
         verifier = Verifier(cast("AsyncClient", Nodes(stalls=True)))
-        verifier.start(RECORDER.genesis, "node-1", VOTERS)
+        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
         job = verifier.latest
         process = await processes.get()
-        verifier.start(RECORDER.genesis, "node-1", VOTERS)
+        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
         with pytest.raises(ConflictError):
-            verifier.start(RECORDER.genesis, "node-2", VOTERS)
+            verifier.start(EpochChain(RECORDER.genesis), "node-2", VOTERS)
         await verifier.cancel()
         assert job is not None
         assert (verifier.latest is job, job.report, bool(job.error)) == (True, None, True)

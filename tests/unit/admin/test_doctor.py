@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.protocol.ledger_builder import grown_ledger
 
-from acp_harness.simulation.signatures import FastKey
 from replication.admin.doctor.checks import (
     STALLED_VOTE_MS,
     Availability,
@@ -33,7 +31,6 @@ from replication.api.messages import (
 )
 from replication.enforcer.gate.cache import ahead_error
 from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
-from replication.protocol.schema.epochs import Replace
 from replication.ui.doctor import _check_policies
 
 NOW_MS = 1_800_000_000_000
@@ -112,14 +109,6 @@ def summary(unconfirmed: int) -> Summary:
 def test_doctor_reports_no_findings_for_healthy_cluster() -> None:
     membership = Membership(0, 0, tuple(voter(name) for name in NODES))
     assert diagnose(observations(membership=membership, summary=summary(0))) == []
-
-
-def test_doctor_notes_the_key_of_a_former_sole_voter_until_it_is_replaced(fast_signatures: None) -> None:
-    ledger = grown_ledger()
-    assert only_finding(observations(epochs=list(ledger.epochs.values())))[:2] == ("note", "cluster")
-    ledger.keys["m2"] = FastKey("m2")
-    ledger.change(Replace("m1", ledger.voter("m2")))
-    assert diagnose(observations(epochs=list(ledger.epochs.values()))) == []
 
 
 def test_doctor_reports_critical_finding_when_all_nodes_are_unreachable() -> None:

@@ -21,8 +21,8 @@ from replication._util.codec import decode
 from replication._util.limits import DAY_MS, format_proposal_id
 from replication.api import convert
 from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
-from replication.cli.audit.archive_files import archives_in, expand
-from replication.cli.audit.archived_proposal import ArchivedProposal
+from replication.cli.audit.archive_files import archives_in, expand, read_lines
+from replication.cli.audit.archived_proposal import ArchivedProposal, archived_decisions
 from replication.cli.audit.audit_sources import load_from_exports
 from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
@@ -153,7 +153,7 @@ def test_archive_readers_ask_for_an_upgrade_only_for_the_archives_of_a_newer_pro
     for read in (
         history.verify,
         lambda: history.read("prop-0004"),
-        lambda: load_from_exports(expand([tmp_path], genesis), genesis, 100),
+        lambda: load_from_exports(expand([tmp_path], genesis), EpochChain(genesis), 100),
     ):
         with pytest.raises(UpgradeNeededError):
             read()
@@ -184,7 +184,7 @@ def test_damaged_archive_is_named_and_another_copy_takes_its_place(
     assert {name: history.read(name) for name in history.served} == history.served
     assert damaged.name in capsys.readouterr().err
     genesis = history.builder.genesis
-    assert load_from_exports(expand([history.directory], genesis), genesis, 10_000).gap == 0
+    assert load_from_exports(expand([history.directory], genesis), EpochChain(genesis), 10_000).gap == 0
     with pytest.raises(VerificationError, match=damaged.name):
         history.verify()
 
@@ -200,14 +200,14 @@ def test_chain_with_overlapping_exports_verifies_until_an_archive_is_missing(his
     report = history.verify(rest, history.directory, files[1])
     assert history.verify(rest, joined, *files[3:]) == report
     assert (report.checkpoint, report.size) == (0, history.builder.store.state.size)
-    everything = load_from_exports(expand([rest, history.directory], genesis), genesis, 10_000)
+    everything = load_from_exports(expand([rest, history.directory], genesis), EpochChain(genesis), 10_000)
     assert (everything.gap, len(everything.data.proposals)) == (0, report.proposals)
 
     for path in files[1], history.files("m2")[1]:
         path.unlink()
     with pytest.raises(VerificationError, match=files[1].name.removeprefix("m1")):
         history.verify()
-    assert load_from_exports(expand([history.directory], genesis), genesis, 10_000).gap > 0
+    assert load_from_exports(expand([history.directory], genesis), EpochChain(genesis), 10_000).gap > 0
     assert _with_preceding(expand([rest], genesis), archives_in([history.directory], genesis))[0].path == files[2]
 
 
@@ -253,3 +253,35 @@ def test_follow_decisions_reports_a_gap_only_if_more_than_f_voters_do(
     monkeypatch.setattr(decisions, "_fetch_decision", fetch)
     assert asyncio.run(follow()) == expected
     assert ocsf_event(range(5), genesis, 0)["status_code"] == "entries_archived"
+
+
+@pytest.mark.parametrize("lost", [None, 0, 1])
+def test_follow_decisions_reads_the_archives_and_reports_only_what_they_lack(
+    history: History, lost: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    genesis = history.builder.genesis
+    ends = [0, *(decode(next(read_lines(path)).strip(), Export).size for path in history.files("m1"))]
+    gap = range(0) if lost is None else range(ends[lost], ends[lost + 1])
+    if lost is not None:
+        for voter in "m1", "m2":
+            history.files(voter)[lost].unlink()
+    history.files("m1")[-1].write_bytes(b"damaged")
+    archives = archives_in([history.directory], genesis)
+
+    async def read_pages(*_: object) -> dict[str, EntryPage]:
+        return dict.fromkeys(("m1", "m2", "m3"), EntryPage((), ends[-1], ends[-1]))
+
+    async def follow() -> list[object]:
+        def read(known: EpochChain, missing: range) -> Any:
+            return archived_decisions(archives, known, lambda: None, missing)
+
+        items = decisions.follow_decisions(None, is_following=False, read_archive=read)  # type: ignore[arg-type]
+        return [item if isinstance(item, range) else item.report async for item in items]
+
+    monkeypatch.setattr(decisions, "VoterPanel", lambda _: SimpleNamespace(epochs=EpochChain(genesis)))
+    monkeypatch.setattr(decisions, "_read_pages", read_pages)
+    reports = [verify_certificate(certificate, genesis) for _, certificate in history.served.values()]
+    kept = [report for report in reports if report.sequence not in gap and report.cause != "expired"]
+    expected = sorted([*kept, *filter(None, [gap])], key=lambda item: getattr(item, "sequence", gap.start))
+    assert len(kept) > 1
+    assert asyncio.run(follow()) == expected

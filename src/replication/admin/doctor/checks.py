@@ -154,7 +154,6 @@ class Observations:
         approvers: The enrolled approvers.
         rules: The current voting rules.
         epoch: The current epoch, if the client could verify it.
-        epochs: All verified epochs, oldest first.
     """
 
     statuses: Mapping[str, ClusterStatus]
@@ -169,7 +168,6 @@ class Observations:
     approvers: Sequence[ApproverInfo] | None = None
     rules: ClusterRules | None = None
     epoch: Epoch | None = None
-    epochs: Sequence[Epoch] = ()
 
 
 def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
@@ -236,14 +234,6 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
             f"a cluster of {pluralize(cluster.n, 'voter')} tolerates no fault: {risk}",
             "To tolerate one fault, grow to four voters, as operate/one-voter.md describes.",
         )
-    sole_keys = {epoch.voters[0].public_key for epoch in observed.epochs if epoch.n == 1}
-    for voter in observed.epochs[-1].voters if cluster.f and sole_keys else ():
-        if voter.public_key in sole_keys:
-            yield note(
-                f"{voter.id} still has the key with which it was the only voter: that key alone can forge a decision "
-                "certificate, or a history for a new node",
-                "Replace the first key, and destroy its backups, as operate/one-voter.md describes.",
-            )
     keys = {
         f"{f'the tool {table} of ' if table else ''}{_name_files(file.agents)} (group {followed.group})"
         for policy in approver_policies(observed.statuses).values()

@@ -44,6 +44,7 @@ from replication.errors import (
     InvalidRequestError,
     NotFoundError,
     RemoteError,
+    ReplicationError,
     ResponseError,
     UnavailableError,
     UndecidedError,
@@ -51,10 +52,11 @@ from replication.errors import (
     VerificationError,
 )
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import AuditEventType, Signed
+from replication.protocol.schema.records import AuditEventType, Header, Signed
 from replication.protocol.schema.restrictions import Restriction, restriction_error
-from replication.protocol.verify.certificate import CertificateReport, verify_certificate
+from replication.protocol.verify.certificate import CertificateReport, claimed_block, verify_certificate
 from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import OutgrownError
 
 T = TypeVar("T")
 
@@ -742,6 +744,9 @@ class AsyncClient:
     ) -> Certificate:
         """Fetch the decision certificate of a proposal, and verify it if the client has a genesis file.
 
+        A certificate from a time when the cluster had very few voters is accepted only if f + 1 of today's voters
+        serve the same block.
+
         Args:
             proposal_id: The ID of the decided proposal.
             known: Previously verified epochs to check the certificate against. The call adds new epochs to this chain.
@@ -760,12 +765,34 @@ class AsyncClient:
         text = (await self._call(messages.GetCertificateRequest(proposal_id), **options)).text
         if self.config.genesis is None:
             return Certificate(text)
-        report = verify_certificate(text, self.config.genesis, known or self.epoch_chain())
+        known = known or self.epoch_chain()
+        try:
+            report = verify_certificate(text, self.config.genesis, known)
+        except OutgrownError:
+            await self._confirm_block(proposal_id, claimed_block(text.encode()), known.copy())
+            report = verify_certificate(text, self.config.genesis, known)
         if report.proposal_id != proposal_id:
             raise ResponseError(
                 f"the node returned the decision certificate of {report.proposal_id} instead of {proposal_id}"
             )
         return Certificate(text, report)
+
+    async def _confirm_block(self, proposal_id: str, header: Header, known: EpochChain) -> None:
+        """Ask the current voters for a decision's block, until f + 1 have confirmed `header` or all have replied."""
+
+        async def ask(voter: str) -> None:
+            with suppress(ReplicationError):
+                response = await self._call_once(messages.GetCertificateRequest(proposal_id), node=voter)
+                known.report(voter, [claimed_block(response.text.encode())])
+
+        tasks = [asyncio.create_task(ask(voter)) for voter in known.latest.ids]
+        try:
+            for reply in asyncio.as_completed(tasks):
+                await reply
+                if known.is_proven(header):
+                    return
+        finally:
+            await cancel_all(tasks)
 
     async def epoch(self, **options: Unpack[CallOptions]) -> Epoch:
         """Return the current epoch, verified against the genesis file.

@@ -12,19 +12,16 @@ The revision is only a hint. A false revision cannot change the voters. It adds 
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from replication._util.files import atomic_write
 from replication.api.credentials import FileStamps, file_stamps
 from replication.api.messages import EpochPage, ListEpochsRequest
 from replication.errors import ReplicationError
 from replication.protocol.verify.epochs import EpochChain, read_epoch_proofs
-from replication.protocol.verify.errors import require
-from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis, store_epochs
 
 _log = logging.getLogger(__name__)
 
@@ -77,13 +74,7 @@ class KnownEpochs:
         if self._synced == (stamps, len(self.chain.proofs)):
             return self.chain
         try:
-            stored = load_epochs(file.parent, load_genesis(self.genesis_file))
-            require(stored.genesis.cluster == self.chain.genesis.cluster, f"{file.parent} now has another cluster")
-            self.chain.learn(stored)
-            if stored.learn(self.chain):
-                with atomic_write(file) as stream:
-                    os.fchmod(stream.fileno(), 0o644)  # If root runs a command, the directory's owner must still read.
-                    stream.write(stored.text)
+            store_epochs(self.genesis_file, self.chain)
         except (ReplicationError, OSError) as error:
             _log.warning("Cannot store the current voters, so the next start may not find them: %s", error)
         self._synced = stamps, len(self.chain.proofs)

@@ -367,7 +367,8 @@ class ClusterSession(VotingSession):
             Whether `audit_log` matches the audit log that the voters have signed.
         """
         try:
-            report = verify_export((f"{line}\n".encode() for line in self.client.export_chain()), self._genesis)
+            lines = (f"{line}\n".encode() for line in self.client.export_chain())
+            report = verify_export(lines, self._genesis, self.client.epoch_chain())
         except VerificationError:
             return False
         log = self.audit_log

@@ -20,8 +20,9 @@ from replication.cli.common.output import note
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.verify.errors import read
-from replication.protocol.verify.export import Export
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import OutgrownError, read
+from replication.protocol.verify.export import Export, verify_export
 from replication.protocol.verify.genesis_file import load_genesis
 
 INSTALLED_NODES: Final = Path("/var/lib/acp")
@@ -65,7 +66,8 @@ def naming(path: Path) -> Iterator[None]:
     try:
         yield
     except VerificationError as error:
-        advice = ". Replace the file with another voter's archive of the same blocks." * (path.suffix == ".gz")
+        is_damaged = path.suffix == ".gz" and not isinstance(error, OutgrownError)
+        advice = ". Replace the file with another voter's archive of the same blocks." * is_damaged
         raise VerificationError(f"{path}: {error}{advice}") from error
 
 
@@ -100,6 +102,36 @@ def local_archives(genesis: Genesis, *selected: Path | None) -> list[Archive]:
     return archives_in(
         (Path(place) for place in (*selected, os.environ.get("ACP_NODE_DIR"), installed) if place), genesis
     )
+
+
+def warn_of_sole_voter(known: EpochChain) -> None:
+    """Warn if the verifier knows only one voter, whose key can then forge anything."""
+    if known.latest.n == 1:
+        note(
+            "warning: As far as this command knows, the cluster has one voter, whose key alone can forge any proof. If "
+            "the cluster has grown, put a current epochs.json beside the genesis file."
+        )
+
+
+def confirm_early_blocks(known: EpochChain, archives: Sequence[Archive], export: Iterable[str] = ()) -> None:
+    """Confirm the blocks of outgrown epochs in `known`, by following the audit log back from a later epoch.
+
+    An export starts with the last block of the archive before it, so each file confirms the next older one. A file
+    that does not verify confirms nothing, and its reader reports that.
+
+    Args:
+        known: The verified epochs.
+        archives: The available archives and exports.
+        export: The lines of a node's export. They are read only if every archive ends in an outgrown epoch.
+    """
+    last = max((end.height for end in known.ends if known.is_outgrown(end.epoch)), default=-1)
+    early = sorted((archive for archive in archives if archive.first <= last), reverse=True)
+    sources: list[Iterable[bytes]] = [read_lines(archive.path) for archive in early]
+    if last >= 0 and all(archive.last < last for archive in archives):
+        sources.insert(0, map(str.encode, export))
+    for lines in sources:
+        with suppress(ReplicationError, OSError):
+            verify_export(lines, known.genesis, known.copy())
 
 
 def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:

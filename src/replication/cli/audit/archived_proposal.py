@@ -1,8 +1,8 @@
-"""Reads one proposal from archives.
+"""Reads one proposal, or all decisions, from archives.
 
 An archive starts with the state of a checkpoint, which has the entries of the proposals that were open. The archive
 with a proposal's tally therefore has everything for its decision certificate. No file is trusted: each entry that is
-used must have a valid commit certificate.
+used must have a valid commit certificate, in a block that today's faulty voters could not have forged.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ import json
 import sqlite3
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import cache
 from itertools import pairwise, takewhile
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from replication.api import convert
 from replication.api.client import Client
 from replication.api.messages import GetProposalRequest, ProposalInfo
 from replication.api.methods import CALLS
-from replication.cli.audit.archive_files import archives_in, local_archives, naming, read_lines
+from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, local_archives, naming, read_lines
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, RemoteError, VerificationError
@@ -48,7 +49,8 @@ from replication.protocol.schema.records import (
 from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, SnapshotPart, StateLine
 from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.errors import read, require
-from replication.protocol.verify.export import Export
+from replication.protocol.verify.export import Export, ExportChain
+from replication.ui.activity.decisions import VerifiedDecision
 
 
 class ArchivedProposal:
@@ -58,7 +60,12 @@ class ArchivedProposal:
         store: A database in memory that has only the proposal's entries and evidence.
     """
 
-    def __init__(self, proposal_id: str, known: EpochChain) -> None:
+    def __init__(self, proposal_id: str, known: EpochChain, confirm: Callable[[], None] = lambda: None) -> None:
+        """Start to read a proposal, or all proposals for the ID "".
+
+        `confirm` confirms the blocks of outgrown epochs in `known`. It is slow, so it is called only if it is needed.
+        """
+        self._confirm = cache(confirm)
         connection = sqlite3.connect(":memory:", isolation_level=None)
         Store.format(connection, known.genesis, SafetyState())
         self.store = Store.attach(connection, known.genesis)
@@ -67,6 +74,8 @@ class ArchivedProposal:
         self._proofs: dict[str, EpochProof] = {}
         """The proof of the proposal's latest entry of each event type. An expiry counts as a tally."""
         self._receipts = set[int]()
+        self._proposed: dict[str, int] = {}
+        self._tallies: dict[str, EpochProof] = {}
 
     def search(self, archives: Sequence[Archive], *, with_receipts: bool) -> bool:
         """Read the archives that have the proposal's entries, and return whether it has ended in them.
@@ -111,7 +120,7 @@ class ArchivedProposal:
         """Add the proposal's entries from one archive, and return whether the archive mentions the proposal."""
         is_own = read(next(read_lines(path), b""), Export).cluster == self._epochs.genesis.cluster
         require(is_own, "the archive is from another cluster")
-        name = encode(self._id)
+        name = encode(self._id) if self._id else b'"prop-'
         is_mentioned = False
         # Parsing every line would take minutes for a large archive.
         for previous, raw in pairwise(read_lines(path)):
@@ -131,7 +140,9 @@ class ArchivedProposal:
     def _add_block(self, block: ExportedBlock, previous: StateLine | Export) -> None:
         for position, entry in enumerate(block.entries):
             is_vote = isinstance(entry.data, CommittedBallot) and self._id in entry.data.proposals
-            is_needed = entry.proposal_id == self._id or is_vote or entry.event_type == AuditEventType.EQUIVOCATION
+            is_needed = (
+                self._id in ("", entry.proposal_id) or is_vote or entry.event_type == AuditEventType.EQUIVOCATION
+            )
             if block.commit is None or not (is_needed or entry.event_type == AuditEventType.GOVERNANCE):
                 continue
             if isinstance(previous, KeptBlock) and position < len(previous.paths):
@@ -146,25 +157,41 @@ class ArchivedProposal:
 
     def _add_entry(self, proof: EpochProof, block: ExportedBlock) -> None:
         header = self._epochs.check_proof(proof)
+        if not self._epochs.is_proven(header):
+            self._confirm()
+        self._epochs.require_proven(header)
         entry = proof.entry
-        is_new = entry.event_type not in self._proofs
+        is_new = entry.event_type == AuditEventType.PROPOSE and entry.proposal_id not in self._proposed
         if is_new and isinstance(entry.data, InclusionProof) and isinstance(entry.data.item.evidence, SaltedDigest):
             block.disclosed()
-            digests = {parse_proposal_id(self._id): entry.data.item.evidence.digest}
+            digests = {parse_proposal_id(entry.proposal_id): entry.data.item.evidence.digest}
             self.store.disclosures.add(Block(header, Raw(b"[]"), block.disclosures), digests)
         self.store.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
         self._proofs[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
+        if is_new:
+            self._proposed[entry.proposal_id] = entry.sequence
+        if isinstance(entry.data, Tally):
+            self._tallies[entry.proposal_id] = proof
         if entry.event_type == AuditEventType.EXECUTE:
             self._receipts.add(entry.sequence)
-        if isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
+        if self._id and isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
             self.store.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
 
-    def certificate(self) -> str:
-        """Return the decision certificate, which the caller must verify."""
-        tally = self._proofs[AuditEventType.TALLY]
+    def decisions(self, path: Path, sequences: range) -> list[VerifiedDecision]:
+        """Return the decisions of a verified archive that have the given sequence numbers, in the order of the log."""
+        self._read(path)
+        names = (
+            name
+            for name, proof in self._tallies.items()
+            if proof.entry.sequence in sequences and proof.entry.event_type == AuditEventType.TALLY
+        )
+        return [VerifiedDecision.of(self.certificate(name), self._epochs) for name in names]
+
+    def certificate(self, proposal_id: str = "") -> str:
+        """Return the decision certificate, which the caller must verify. A reader of all proposals needs the ID."""
+        tally = self._tallies[proposal_id or self._id]
         epochs = (proof for proof in self._epochs.proofs if proof.commit.record.epoch < tally.commit.record.epoch)
-        proposed = self._proofs[AuditEventType.PROPOSE].entry.sequence
-        return certificate_of(self.store, proposed, tally, epochs).decode()
+        return certificate_of(self.store, self._proposed[tally.entry.proposal_id], tally, epochs).decode()
 
     def info(self) -> ProposalInfo:
         """Return the proposal as a node described it before the archive."""
@@ -199,6 +226,37 @@ def _proposals_before(archive: Archive) -> int:
         return sys.maxsize
 
 
+def archived_decisions(
+    archives: Sequence[Archive], known: EpochChain, confirm: Callable[[], None], missing: range
+) -> tuple[range, list[VerifiedDecision]]:
+    """Read the decisions of the oldest valid archive that has some of the `missing` sequence numbers.
+
+    The whole archive is verified, because the proofs of single entries cannot show that no decision was left out.
+
+    Returns:
+        The part of `missing` that the archive has, and its decisions. Without an archive, the part is empty and last.
+    """
+    for archive in archives:
+        sizes: list[int] = []
+        try:
+            with naming(archive.path):
+                if read(next(read_lines(archive.path), b""), Export).size <= missing.start:
+                    continue
+                exports = ExportChain(known.copy(), lambda header, _: sizes.append(header.size))  # noqa: B023
+                exports.add(read_lines(archive.path))
+                if exports.last is not None and not known.is_proven(exports.last):
+                    confirm()
+                end = min(exports.finish().size, missing.stop)
+                # The entries before an archive's first block are in the previous archive.
+                if found := range(max(sizes[0] if archive.first else 0, missing.start), end):
+                    reader = ArchivedProposal("", known, confirm)
+                    with closing(reader.store):
+                        return found, reader.decisions(archive.path, found)
+        except (OSError, VerificationError) as error:
+            note(f"warning: {error}")
+    return range(missing.stop, missing.stop), []
+
+
 @contextmanager
 def from_archives(
     error: RemoteError,
@@ -222,7 +280,10 @@ def from_archives(
         if directories
         else local_archives(genesis, options.directory, options.node_dir)
     )
-    archived = ArchivedProposal(proposal_id, client.epoch_chain())
+    known = client.epoch_chain()
+    archived = ArchivedProposal(
+        proposal_id, known, lambda: confirm_early_blocks(known, archives, client.export_chain())
+    )
     with closing(archived.store):
         if archived.search(archives, with_receipts=with_receipts):
             note(f"Read {proposal_id} from the archives.")

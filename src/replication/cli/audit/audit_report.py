@@ -14,18 +14,19 @@ from rich.console import RenderableType
 from replication.api.client import AsyncClient
 from replication.api.client.config import genesis_of
 from replication.api.messages import VoteValue
-from replication.cli.audit.archive_files import expand, local_archives
+from replication.cli.audit.archive_files import confirm_early_blocks, expand, local_archives, warn_of_sole_voter
 from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
 from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
 from replication.cli.common.options import (
     CLIENT_ROUNDS,
     ConnectionOptions,
     GenesisOption,
-    load_trusted_genesis,
+    load_trusted_epochs,
     voter_ids,
 )
 from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
 from replication.errors import UnknownNodeError
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.doctor import SURVEY_SECONDS, collect_observations
 from replication.ui.html import milliseconds, moment
 from replication.ui.text.labels import label
@@ -60,8 +61,9 @@ def report(
         report_input = _load_from_cluster(options, last)
     else:
         directory = options.directory or options.node_dir
-        trusted = load_trusted_genesis(genesis, directory)
-        report_input = load_from_exports(expand(exported, trusted), trusted, last)
+        known = load_trusted_epochs(genesis, directory)
+        warn_of_sole_voter(known)
+        report_input = load_from_exports(expand(exported, known.genesis), known, last)
         if genesis is None:  # The directory may have been discovered.
             note(f"Verified the exported log against the genesis file in {directory}.")
     if report_input.gap:
@@ -76,10 +78,14 @@ def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     config = options.client_config()
     archives = local_archives(genesis_of(config), options.directory, options.node_dir)
 
+    def confirm(known: EpochChain) -> None:
+        with options.open() as client:
+            confirm_early_blocks(known, archives, client.export_chain())
+
     async def load() -> ReportInput:
         observations = await collect_observations(config, min(SURVEY_SECONDS, options.timeout), note)
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
-            return await load_from_cluster(client, observations, last, archives)
+            return await load_from_cluster(client, observations, last, archives, confirm)
 
     return asyncio.run(load())
 

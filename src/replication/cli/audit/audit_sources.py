@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,8 +20,8 @@ from replication.cli.common.output import note
 from replication.errors import NotFoundError, VerificationError
 from replication.node.storage.archives import Archive
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.records import AuditEventType
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import ExportReport, verify_export
 from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
@@ -74,7 +75,11 @@ class ReportInput:
 
 
 async def load_from_cluster(
-    client: AsyncClient, observations: Observations, last: int, archives: Sequence[Archive]
+    client: AsyncClient,
+    observations: Observations,
+    last: int,
+    archives: Sequence[Archive],
+    confirm: Callable[[EpochChain], None],
 ) -> ReportInput:
     """Build the input of a report from the unverified audit log of the first node that responds.
 
@@ -83,6 +88,7 @@ async def load_from_cluster(
         observations: The state of the nodes.
         last: The number of recent audit entries to include.
         archives: The archives that supply the entries which the node no longer has.
+        confirm: A blocking function that confirms the archived blocks of outgrown epochs.
 
     Raises:
         ResponseError: The node returned invalid entries.
@@ -104,7 +110,9 @@ async def load_from_cluster(
     collected.start = start
     evidence = {entry.proposal_id: entry.evidence for entry in entries if entry.event_type == AuditEventType.PROPOSE}
     collected.add(map(read_entry, entries), evidence)
-    _add_exports(collected, archives, genesis, last, head.audit_size)
+    if archives and _gap(collected, head.audit_size):
+        await asyncio.to_thread(confirm, client.epoch_chain().copy())
+    _add_exports(collected, archives, client.epoch_chain(), last, head.audit_size)
     data = build_report_data(collected.entries, genesis.epoch, start, collected.evidence)
     missing = {}
     for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
@@ -126,15 +134,16 @@ async def load_from_cluster(
     )
 
 
-def load_from_exports(exports: Sequence[Archive], genesis: Genesis, last: int) -> ReportInput:
+def load_from_exports(exports: Sequence[Archive], known: EpochChain, last: int) -> ReportInput:
     """Build the input of a report from the `last` entries of sorted exports, and verify the exports that it uses.
 
     Raises:
         VerificationError: The newest export is invalid.
     """
+    genesis = known.genesis
     *older, newest = sorted(exports, key=lambda export: export.last)
-    entries, verified = _read_export(newest.path, genesis, last)
-    _add_exports(entries, older, genesis, last, verified.size)
+    entries, verified = _read_export(newest.path, known, last)
+    _add_exports(entries, older, known, last, verified.size)
     return ReportInput(
         name=genesis.name,
         cluster_id=verified.cluster,
@@ -150,20 +159,20 @@ def load_from_exports(exports: Sequence[Archive], genesis: Genesis, last: int) -
     )
 
 
-def _read_export(path: Path, genesis: Genesis, last: int) -> tuple[ExportedEntries, ExportReport]:
+def _read_export(path: Path, known: EpochChain, last: int) -> tuple[ExportedEntries, ExportReport]:
     entries = ExportedEntries(last)
     with naming(path):
-        return entries, verify_export(entries.watch(read_lines(path)), genesis)
+        return entries, verify_export(entries.watch(read_lines(path)), known.genesis, known)
 
 
-def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], genesis: Genesis, last: int, size: int) -> None:
+def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], known: EpochChain, last: int, size: int) -> None:
     """Fill the gaps below `size` from the newest exports. Another copy takes the place of a damaged file."""
     finished = set[tuple[int, int]]()
     for export in sorted(exports, key=lambda export: export.last, reverse=True):
         if export[:2] in finished or not _gap(entries, size):
             continue
         try:
-            found, verified = _read_export(export.path, genesis, last)
+            found, verified = _read_export(export.path, known, last)
         except (OSError, VerificationError) as error:
             note(f"warning: {error}")
             continue

@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -14,13 +15,16 @@ import typer
 
 from replication._util.files import read_file, sync_directory, write_file
 from replication._util.times import host_time_ms
-from replication.api.client import AsyncClient
+from replication.api.client import AsyncClient, Client
 from replication.api.client.config import genesis_of
+from replication.cli.audit.archive_files import confirm_early_blocks, local_archives
 from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError
 from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.epochs import EpochChain
+from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import DecisionLog, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
 
@@ -46,6 +50,7 @@ def stream(
 
     The command reads from all voters, so one faulty voter can neither hide nor forge a decision. After a crash, some
     events may be repeated with the same `metadata.uid`. The events contain no tool arguments and no transcript text.
+    Archived decisions come from the archives of the nodes on this host.
 
     Examples:
         acp audit stream > events.jsonl
@@ -65,9 +70,23 @@ def stream(
     sink = _Sink(genesis, _load_cursor(genesis.cluster, cursor, cursor_file), events_file, cursor_file)
     sink.save_cursor()  # A file that is not writable must fail before the first event.
 
+    def read_archive(known: EpochChain, missing: range) -> tuple[range, list[VerifiedDecision]]:
+        from replication.cli.audit.archived_proposal import archived_decisions  # The import is slow.
+
+        archives = local_archives(genesis, options.directory, options.node_dir)
+        with Client(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
+            confirm = cache(lambda: confirm_early_blocks(known, archives, client.export_chain()))
+            return archived_decisions(archives, known, confirm, missing)
+
     async def copy_events() -> None:
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
-            log = DecisionLog(client, sink.cursor, is_following=follow, warn=lambda text: note(f"warning: {text}"))
+            log = DecisionLog(
+                client,
+                sink.cursor,
+                is_following=follow,
+                warn=lambda text: note(f"warning: {text}"),
+                read_archive=read_archive,
+            )
             async with aclosing(log.batches()) as batches:
                 async for records, position in batches:
                     await sink.write(records, position)

@@ -100,9 +100,9 @@ def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, 
         first = min(conflicts.values())
         detail = f"The first entry that differs is {first}. The copy conflicts with {', '.join(conflicts)}."
         return replace(report, result="conflict", first_bad_entry=first, detail=detail)
-    if copy.problem:
+    if copy.is_invalid(copies.values()):
         first = copy.first_bad_entry(copies.values())
-        place = f"The first bad entry is {first}" if copy.size else "The first block or the checkpoint is bad"
+        place = f"The first bad entry is {first}" if first else "The first block or the checkpoint is bad"
         detail = f"{place} ({copy.problem})."
         return replace(report, result="invalid", first_bad_entry=first, detail=detail)
     if isinstance(error, DataLossError):

@@ -210,6 +210,7 @@ def _report(
     result = audit_report(
         audit,
         panel.epochs.genesis,
+        panel.epochs,
         reported=calls,
         summarized=summarized,
         problems=problems | panel.problems,

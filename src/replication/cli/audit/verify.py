@@ -13,12 +13,12 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines
+from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines, warn_of_sole_voter
 from replication.cli.common.host_service import USERS, switch_to_service
 from replication.cli.common.options import (
     DirectoryOption,
     GenesisOption,
-    load_trusted_genesis,
+    load_trusted_epochs,
 )
 from replication.cli.common.output import CommandResult, pairs, progress_bar, result_line, table
 from replication.cli.common.permit_views import audit_report
@@ -31,10 +31,11 @@ from replication.protocol.verify.certificate import (
     MAX_CERTIFICATE_BYTES,
     CertificateReport,
     DecisionCertificate,
+    claimed_block,
     verify_certificate,
 )
 from replication.protocol.verify.epochs import EpochChain, EpochsFile, upgrade_if_newer
-from replication.protocol.verify.errors import read
+from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.export import ExportChain, ExportReport, is_export, verify_export
 from replication.protocol.verify.permits import PermitAudit
 from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
@@ -61,7 +62,7 @@ def verify(
         Path | None,
         (
             "Gate directory or newer decision certificate from which to learn about later membership changes. "
-            "Retired keys then count only for the blocks of their own epochs."
+            "Default: only the file epochs.json beside the genesis file."
         ),
         "PATH",
     ] = None,
@@ -73,11 +74,13 @@ def verify(
     an export are included.
 
     The genesis file alone cannot show that a key has been retired, so an attacker who steals a quorum of retired keys
-    can forge a certificate. With --epochs, only a forgery that claims a block of their own epoch passes.
+    can forge a certificate. The command therefore also uses the epochs in epochs.json and --epochs. If the cluster has
+    grown from very few voters, a certificate of that time needs the audit log: list the log after the certificate.
 
     Examples:
         acp verify decision.json --genesis genesis.json
         acp verify audit.jsonl --dir cluster --epochs cluster/gate
+        acp verify early-decision.json audit.jsonl --dir cluster
         acp verify /mnt/archives audit.jsonl --genesis genesis.json
         sudo acp verify
     """
@@ -85,22 +88,33 @@ def verify(
     directory = node_dir or directory or (Path(default) if default else None)
     if genesis is None and directory is None:
         switch_to_service(*USERS)
-    trusted = load_trusted_genesis(genesis, directory)
-    known_epochs = EpochChain(trusted) if epochs is None else load_epochs(epochs, trusted)
+    known = load_trusted_epochs(genesis, directory)
+    trusted = known.genesis
+    if epochs is not None:
+        known.learn(load_epochs(epochs, trusted))
+    warn_of_sole_voter(known)
     files = files or []
-    if len(files) != 1 or files[0].is_dir() or (files[0].is_file() and _is_export_file(files[0])):
-        local = [] if files and genesis else local_archives(trusted, directory)
-        archives = _with_preceding(expand(files, trusted), local) if files else local
-        return _export_result(_verify_chain(archives, known_epochs))
+    is_log = not files or files[0].is_dir() or (_is_export_file(files[0]) if files[0].is_file() else len(files) > 1)
+    logs = files if is_log else files[1:]
+    if is_log or logs:
+        local = [] if logs and genesis else local_archives(trusted, directory)
+        log_report = _verify_chain(_with_preceding(expand(logs, trusted), local) if logs else local, known)
+        if is_log:
+            return _export_result(log_report)
     lines = read_lines(files[0])
     first = next(lines, b"")
     if is_export(first):  # The export comes from a pipe.
-        return _export_result(verify_export(chain([first], lines), trusted, known_epochs))
+        return _export_result(verify_export(chain([first], lines), trusted, known))
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
-        with upgrade_if_newer(content, trusted, known_epochs):
-            return audit_report(read(content, PermitAudit), trusted, known_epochs)
-    report = verify_certificate(content, trusted, known_epochs)
+        with upgrade_if_newer(content, trusted, known):
+            audit = read(content, PermitAudit)
+            result = audit_report(audit, trusted, known)
+        for root in filter(None, (excerpt.root for excerpt in audit.excerpts)):
+            known.require_proven(root.commit.record.header)
+        return result
+    report = verify_certificate(content, trusted, known)
+    require(not logs or claimed_block(content).hash in known.confirmed, "the audit log does not have this decision")
     return CommandResult(
         {"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *render_certificate(report)
     )
@@ -125,14 +139,14 @@ def _verify_chain(archives: Sequence[Archive], known: EpochChain) -> ExportRepor
     with progress_bar("Verifying the archives") as show:
         for index, archive in enumerate(archives):
             show(index, len(archives))
-            if exports.report is not None and exports.report.height + 1 < archive.first < sys.maxsize:
-                name = archive_name("*", exports.report.height + 1, archive.first - 1)
+            if exports.last is not None and exports.last.height + 1 < archive.first < sys.maxsize:
+                name = archive_name("*", exports.last.height + 1, archive.first - 1)
                 raise VerificationError(f"{name} is missing before {archive.path}. Add the archives of another voter.")
             with naming(archive.path):
                 exports.add(read_lines(archive.path))
-    if exports.report is None:
+    if exports.last is None:
         raise CallerError("This host has no archives of the cluster. Specify the files or the directory to verify.")
-    return exports.report
+    return exports.finish()
 
 
 def _export_result(report: ExportReport) -> CommandResult:

@@ -41,6 +41,7 @@ from replication.errors import CallerError, OperatorError, ReplicationError
 if TYPE_CHECKING:
     from replication.api.client import Client, ClientConfig, Endpoint
     from replication.protocol.schema.genesis import Genesis
+    from replication.protocol.verify.epochs import EpochChain
 
 CLIENT_ROUNDS: Final = 3
 """The number of times that a command tries every node before it fails, which takes about 0.5 s for a stopped cluster.
@@ -477,6 +478,21 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
             f"Verification requires a trusted genesis file. Specify --genesis FILE or --dir DIR.{suggest_directory()}"
         )
     return load_genesis(genesis or Path(directory or ".") / "genesis.json")
+
+
+def load_trusted_epochs(genesis: Path | None, directory: Path | None) -> EpochChain:
+    """Load the genesis file like `load_trusted_genesis`, with the epochs that are stored beside it and in --dir."""
+    from replication.protocol.verify.epochs import EpochChain
+    from replication.protocol.verify.genesis_file import load_epochs, load_genesis
+
+    trusted = load_trusted_genesis(genesis, directory)
+    known = EpochChain(trusted)
+    for home in filter(None, (genesis and genesis.parent, directory)):
+        own = home / "genesis.json"
+        # The directory can belong to another cluster, such as the successor of the one in --genesis.
+        if not own.exists() or load_genesis(own).cluster == trusted.cluster:
+            known.learn(load_epochs(home, trusted))
+    return known
 
 
 def trusted_epoch(epoch: str, directory: Path | None, genesis: Genesis) -> str:

@@ -12,7 +12,7 @@ from replication._util.codec import decode, encode
 from replication.api.client import Client
 from replication.api.client.async_client import Certificate
 from replication.api.messages import ProposalInfo
-from replication.cli.audit.archive_files import ArchivesOption
+from replication.cli.audit.archive_files import ArchivesOption, confirm_early_blocks
 from replication.cli.audit.audit import write_lines
 from replication.cli.audit.verify import render_certificate
 from replication.cli.common import views
@@ -25,6 +25,7 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
 from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
+from replication.protocol.verify.errors import OutgrownError
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
 
 
@@ -139,6 +140,9 @@ def certificate(
     """
     with options.open() as client:
         try:
+            fetched = client.certificate(proposal_id)
+        except OutgrownError:  # A client that can call only one node needs that node's audit log.
+            confirm_early_blocks(client.epoch_chain(), (), client.export_chain())
             fetched = client.certificate(proposal_id)
         except (NotFoundError, UnavailableError) as error:
             from replication.cli.audit.archived_proposal import from_archives  # The import is slow.

@@ -20,7 +20,7 @@ from replication._util.tasks import wait_at_most
 from replication._util.times import host_time_ms
 from replication.api.messages import ArchiveHealth
 from replication.consensus.approval import GOVERNANCE
-from replication.errors import OperatorError, PeerError, StorageError, VerificationError
+from replication.errors import OperatorError, PeerError, ReplicationError, StorageError, VerificationError
 from replication.node.errors import NoQuorumError, NotSigningError
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
@@ -32,10 +32,12 @@ from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
 from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import split_evidence
+from replication.protocol.ordering.block_sync import UNVERIFIED
 from replication.protocol.schema.epochs import Checkpoint
 from replication.protocol.schema.records import Proposal
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import require
+from replication.protocol.verify.genesis_file import store_epochs
 
 SCRUB_PAUSE_FACTOR: Final = 50
 """The pause after each step of the background integrity check, as a multiple of its duration (2% of one core)."""
@@ -234,6 +236,20 @@ class LogKeeper:
             await asyncio.sleep(1)
             await wait_at_most(SCRUB_INTERVAL_SECONDS, self._driver.wait_beyond(size))
 
+    async def store_epochs(self, genesis_file: Path) -> None:
+        """Keep `epochs.json` as new as the audit log, for offline commands and for a start with a lost database."""
+        chain = EpochChain(self._store.genesis)
+        while True:
+            size = self._driver.audit_size
+            if await self._driver.read(lambda store: store.state.epoch.revision) > chain.latest.revision:
+                chain = await self._driver.read(_epoch_chain)
+                try:
+                    await asyncio.to_thread(store_epochs, genesis_file, chain)
+                except (ReplicationError, OSError) as error:
+                    _log.warning("failed to store the epochs beside %s: %s", genesis_file, error)
+            await asyncio.sleep(1)
+            await self._driver.wait_beyond(size)
+
     async def _run(self, steps: Iterator[object]) -> None:
         while await self._step(steps):
             pass
@@ -248,12 +264,12 @@ class LogKeeper:
         """
         path = self._store.path
         draft = path.with_name(f".{path.name}.fetching")
+        known = joined.copy()
         while True:
             draft.unlink(missing_ok=True)
             peer, height = await self._driver.offered_checkpoint()
             try:
-                known = await self._driver.read(_epoch_chain)
-                known.learn(joined)
+                known.learn(await self._driver.read(_epoch_chain))
                 await self._write_draft(peers, peer, height, known, draft)
             except (PeerError, VerificationError) as error:
                 _log.warning("failed to fetch the state of a checkpoint from %s: %s", peer, error)
@@ -268,7 +284,8 @@ class LogKeeper:
     ) -> None:
         Store.create(draft, known.genesis)
         with closing(Store.open(draft, known.genesis)) as store:
-            installer = Installer(store, known, after=await self._driver.read(lambda own: own.head()[0]))
+            after = await self._driver.read(lambda own: own.head()[0])
+            installer = Installer(store, known, after, peer.removesuffix(UNVERIFIED))
             await download(partial(peers.fetch_state, peer, height), installer)
             store.empty_write_ahead_log()
 

@@ -40,6 +40,7 @@ from replication.errors import PeerError
 from replication.node.errors import PeerUnreachableError
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import verify
+from replication.protocol.ordering.block_sync import UNVERIFIED
 from replication.protocol.ordering.limits import PEER_WRITE_BYTES, PROOF_BYTES
 from replication.protocol.ordering.messages import MESSAGES, Message
 from replication.protocol.schema.records import Block, Commit, QuorumCertificate
@@ -52,9 +53,6 @@ HEIGHT_KEY: Final = "acp-height-bin"
 """The key of the response metadata in which a node claims its block height, as a big-endian integer."""
 
 HEIGHT_BYTES: Final = 8
-
-UNVERIFIED: Final = " (unverified)"
-"""The suffix of the name under which an unverified peer serves blocks. No voter ID contains a space."""
 
 HELLO_SECONDS: Final = 3.0
 """The time limit for a peer to accept a new stream."""

@@ -86,9 +86,12 @@ class Installer:
         store: A store that has only block 0.
         known: The epochs that were verified earlier. They expose a checkpoint that retired keys have signed.
         after: The last block that the node already has, which the checkpoint must follow.
+        source: The voter that serves the state. If an outgrown epoch approved the checkpoint, the state is refused
+            until f + 1 voters have served that approval to installers with the same `known`.
     """
 
-    def __init__(self, store: Store, known: EpochChain, after: Header) -> None:
+    def __init__(self, store: Store, known: EpochChain, after: Header, source: str = "") -> None:
+        self._source = source
         self._after = after
         self._store = store
         self._known = known
@@ -144,6 +147,9 @@ class Installer:
     def _check_decision(self) -> None:
         self._known.copy().learn(self._verifier.epoch_chain)
         self._known.check_block(self._verifier.decision.commit.record.header)
+        self._known.report(self._source, [self._verifier.decision.commit.record.header])
+        is_proven = self._known.is_proven(self._verifier.decision.commit.record.header)
+        require(is_proven, "few voters approved the checkpoint, so further voters must offer the same one")
         self._verifier.epoch_chain.check_block(self._after)
         # Otherwise a faulty peer could restart a node again and again with a genuine, old checkpoint.
         require(self._verifier.checkpoint.height > self._after.height, "the checkpoint is not ahead of this node")

@@ -17,6 +17,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+UNVERIFIED: Final = " (unverified)"
+"""The suffix of the name under which an unverified peer serves blocks. No voter ID contains a space."""
+
 MIN_TIMEOUT_MS: Final = 1_000
 """The initial timeout for a page of blocks. It doubles whenever it expires, because the network may be slow."""
 MAX_TIMEOUT_MS: Final = 20_000

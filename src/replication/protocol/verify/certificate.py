@@ -25,6 +25,7 @@ from replication.protocol.schema.records import (
     Disclosure,
     Entry,
     Equivocation,
+    Header,
     InclusionProof,
     Proposal,
     QuorumCertificate,
@@ -151,7 +152,8 @@ def verify_certificate(raw: bytes | str, genesis: Genesis, known: EpochChain | N
         genesis: The cluster's genesis file, from `load_genesis`.
         known: Epochs that were verified earlier. If given, the function rejects a block that claims to belong to an
             epoch that had already ended. Such a block was signed with retired keys. Newly proven epochs are added to
-            `known`.
+            `known`. If today's faulty voters could have signed the block alone, as the first voter of a grown cluster
+            could, first pass the audit log to `verify_export` with the same `known`.
 
     Returns:
         The proven decision. Check `authorizes` before acting on it.
@@ -183,8 +185,13 @@ def verify_certificate(raw: bytes | str, genesis: Genesis, known: EpochChain | N
         report = _verify_decision(certificate, epoch_chain)
     if known is not None:
         known.learn(epoch_chain)
-        known.check_commit(certificate.commit)
+        known.require_proven(known.check_commit(certificate.commit))
     return report
+
+
+def claimed_block(raw: bytes) -> Header:
+    """Return the unverified block header of a decision certificate, or raise `VerificationError` if it is malformed."""
+    return read(raw, DecisionCertificate).commit.record.header
 
 
 def _verify_decision(certificate: DecisionCertificate, epoch_chain: EpochChain) -> CertificateReport:

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from replication.errors import VerificationError
 from replication.protocol.schema.records import Entry, Header
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.export import verify_one_export
+from replication.protocol.verify.errors import OutgrownError
+from replication.protocol.verify.export import ExportChain
 
 
 @dataclass(slots=True)
@@ -30,6 +31,7 @@ class LogCopy:
     head: str = ""
     checkpoint: int = 0
     problem: str = ""
+    _is_outgrown: bool = False
     _hashes: dict[int, str] = field(default_factory=dict)
     """The hash of the entry at each position. The positions from `size` on belong to a block that did not verify."""
 
@@ -43,15 +45,24 @@ class LogCopy:
         """
 
         def observe(verified: Header, following: Sequence[Entry]) -> None:
-            self.size = verified.size
-            self.head = verified.head
+            if known.is_proven(verified):  # Otherwise the first voter's fork would discredit the other copies.
+                self.size, self.head = verified.size, verified.head
             self._hashes.update(enumerate((verified.head, *(entry.hash for entry in following)), verified.size - 1))
-            on_progress(self.size)
+            on_progress(verified.size)
 
+        exports, remaining = ExportChain(known.copy(), observe), iter(lines)
         try:
-            self.checkpoint = verify_one_export(iter(lines), known.copy(), observe).checkpoint
+            exports.add_one(next(remaining, b""), remaining)
+            self.checkpoint = exports.finish().checkpoint
         except VerificationError as error:
             self.problem = str(error)
+            self._is_outgrown = isinstance(error, OutgrownError)
+
+    def is_invalid(self, others: Iterable[LogCopy]) -> bool:
+        """Return whether the copy has a problem. It may end in an outgrown epoch if another copy proves that end."""
+        end = max(self._hashes, default=0)
+        proofs = (end < other.size and other._hashes.get(end) == self._hashes[end] for other in others)
+        return bool(self.problem) and not (self._is_outgrown and any(proofs))
 
     def first_conflict(self, other: LogCopy) -> int | None:
         """Return the sequence number of the first entry in which the verified parts of two copies differ, or None."""

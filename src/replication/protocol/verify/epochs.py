@@ -7,6 +7,10 @@ so its proof is not part of this history.
 
 A quorum of retired keys can still sign blocks for its own epoch. A verifier therefore keeps the proofs that it has
 seen, and rejects any block beyond the known end of an epoch as well as any alternative last block.
+
+That leaves the blocks within an epoch. After a cluster has grown, the quorum of an early epoch can be as small as the
+number of voters that may now be faulty: the first voter signed alone. Such an epoch is *outgrown*, and its signatures
+prove nothing. Every reader therefore passes the last block of its proof to `EpochChain.require_proven`.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ from replication.protocol.schema.records import (
     Rejoin,
     Signed,
 )
-from replication.protocol.verify.errors import read, require
+from replication.protocol.verify.errors import OutgrownError, read, require
 from replication.protocol.verify.tally import Count, commit_quorum_size
 
 
@@ -101,6 +105,8 @@ class EpochChain:
             rules as the previous epoch.
         ends: The last block header of each finished epoch; `ends[i]` precedes `epochs[i + 1]`.
         proofs: The proof of each epoch change.
+        confirmed: For each block hash, the number of voters that stand behind the block by other means than its own
+            signatures: they signed a later block of the same audit log, or reported the block. Copies share it.
     """
 
     def __init__(self, genesis: Genesis) -> None:
@@ -113,6 +119,8 @@ class EpochChain:
         self.epochs = [genesis.epoch]
         self.ends: list[Header] = []
         self.proofs: list[EpochProof] = []
+        self.confirmed: dict[str, int] = {}
+        self._reports: dict[str, set[str]] = {}
 
     @classmethod
     def read(cls, raw: bytes, genesis: Genesis) -> EpochChain:
@@ -303,12 +311,51 @@ class EpochChain:
                     (f"{where}: epoch {end.epoch} ended with block {end.height}, so retired keys signed this block"),
                 )
 
+    def is_outgrown(self, number: int) -> bool:
+        """Return whether the voters that may be faulty today could have signed the blocks of an epoch alone."""
+        return commit_quorum_size(self.at(number).n) <= self.latest.max_faulty
+
+    def support(self, header: Header) -> int:
+        """Return how many voters would have had to lie to forge a block whose commit certificate is valid."""
+        if header in self.ends:  # The chain itself names this block.
+            return self.latest.n
+        return max(commit_quorum_size(self.at(header.epoch).n), self.confirmed.get(header.hash, 0))
+
+    def is_proven(self, header: Header) -> bool:
+        """Return whether today's faulty voters could not have forged a block whose commit certificate is valid."""
+        return self.support(header) > self.latest.max_faulty
+
+    def require_proven(self, header: Header) -> None:
+        """Check that a proof may end with a block, whose commit certificate the caller has verified.
+
+        Raises:
+            VerificationError: The block is from an outgrown epoch, and nothing has confirmed it.
+        """
+        if not self.is_proven(header):
+            raise OutgrownError(
+                f"block {header.height} is from epoch {header.epoch}, which had so few voters that their signatures "
+                "prove nothing since the cluster has grown. Save the audit log with acp audit export, and pass that "
+                "file to acp verify as well, with any archives in between"
+            )
+
+    def report(self, voter: str, headers: Iterable[Header]) -> None:
+        """Record the blocks that a voter has just served, and confirm those that f + 1 current voters have served.
+
+        Only a voter's latest report counts, so that a faulty voter cannot fill the memory.
+        """
+        self._reports[voter] = {header.hash for header in headers if not self.is_proven(header)}
+        for block in self._reports[voter]:
+            count = sum(block in self._reports.get(name, ()) for name in self.latest.ids)
+            if count > self.latest.max_faulty:
+                self.confirmed[block] = count
+
     def copy(self) -> EpochChain:
-        """Return an independent copy of the epoch chain."""
+        """Return a copy of the epoch chain that can be extended independently."""
         chain = EpochChain(self.genesis)
         chain.epochs = self.epochs.copy()
         chain.ends = self.ends.copy()
         chain.proofs = self.proofs.copy()
+        chain.confirmed = self.confirmed
         return chain
 
     def has_same_key(self, voter: str, since: int, until: int) -> bool:

@@ -23,9 +23,10 @@ from replication.protocol.schema.records import (
     ClusterCreated,
     Entry,
     Header,
+    Tally,
     seconds,
 )
-from replication.protocol.verify.checkpoint import ExportedBlock, StateVerifier
+from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, StateVerifier
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.replay import AuditLogReplay
@@ -96,7 +97,9 @@ def verify_export(lines: Iterable[bytes], genesis: Genesis, known: EpochChain | 
         lines: The lines of the file that `acp audit export` wrote. A file opened in binary mode works. The lines of
             archives can come first, oldest first.
         genesis: The cluster's genesis file, from `load_genesis`.
-        known: Epochs that were verified earlier. If given, the export must be consistent with them.
+        known: Epochs that were verified earlier. If given, the export must be consistent with them, and must end in an
+            epoch that today's faulty voters could not have signed alone. Afterward, `known` also accepts the decision
+            certificates of the export's earlier epochs.
 
     Returns:
         A summary of the audit log. An export of only an earlier part of the log also verifies, so compare its `head`
@@ -106,40 +109,64 @@ def verify_export(lines: Iterable[bytes], genesis: Genesis, known: EpochChain | 
         VerificationError: The export is malformed, forged, incomplete or from another cluster.
         OperatorError: The export reaches a protocol version that this release does not support (`UPGRADE_NEEDED`).
     """
-    return ExportChain(known or EpochChain(genesis)).add(lines)
+    exports = ExportChain(known or EpochChain(genesis))
+    exports.add(lines)
+    return exports.finish()
 
 
 class ExportChain:
     """A verifier for exports that form one chain. They may overlap or repeat, but must be sorted by their first block.
 
+    Nothing is proven until `finish` has accepted the last block.
+
     Attributes:
-        report: The summary of the blocks so far, or None before the first export.
+        last: The newest block so far, or None before the first export.
     """
 
-    def __init__(self, known: EpochChain) -> None:
-        """Start an empty chain. The exports must be consistent with the epochs in `known`, and extend them."""
-        self.report: ExportReport | None = None
-        self._known = known
-        self._hashes: dict[int, str] = {}
+    def __init__(self, known: EpochChain, observe: Observer = lambda *_: None) -> None:
+        """Start an empty chain. The exports must be consistent with the epochs in `known`, and extend them.
 
-    def add(self, lines: Iterable[bytes]) -> ExportReport:
-        """Verify one or more exports, and return the summary of the chain.
+        `observe` is called before and after each block.
+        """
+        self.last: Header | None = None
+        self._report: ExportReport | None = None
+        self._known = known
+        self._observe = observe
+        self._hashes: dict[int, str] = {}
+        self._to_confirm: set[str] = set()
+
+    def add(self, lines: Iterable[bytes]) -> None:
+        """Verify one or more exports.
 
         Raises:
             VerificationError: An export is invalid, or does not continue the chain.
             UpgradeNeededError: An export reaches a protocol version that this release does not support.
         """
         lines = iter(lines)
-        report = self._add_one(_read(next(lines, b""), Export), lines)
+        report = self.add_one(next(lines, b""), lines)
         for line in lines:
             require(
                 is_export(line), f"the audit log continues after block {report.height}, unlike the export's first line"
             )
-            report = self._add_one(_read(line, Export), lines)
-        return report
+            report = self.add_one(line, lines)
 
-    def _add_one(self, first: Export, lines: Iterator[bytes]) -> ExportReport:
-        earlier = self.report
+    def finish(self) -> ExportReport:
+        """Check the block on which the whole chain rests, confirm the blocks before it, and return the summary.
+
+        Raises:
+            VerificationError: The chain is empty, or ends in an outgrown epoch.
+        """
+        if self.last is None or self._report is None:
+            raise VerificationError("the audit log is empty")
+        self._known.require_proven(self.last)
+        support, confirmed = self._known.support(self.last), self._known.confirmed
+        confirmed.update({block: max(support, confirmed.get(block, 0)) for block in self._to_confirm})
+        return self._report
+
+    def add_one(self, line: bytes, lines: Iterator[bytes]) -> ExportReport:
+        """Verify the export that starts with `line`, and return the summary of the chain so far."""
+        first = _read(line, Export)
+        earlier = self._report
         if earlier is not None:
             require(
                 first.checkpoint in self._hashes,
@@ -147,60 +174,76 @@ class ExportChain:
                 f"{earlier.height}. List every archive, oldest first",
             )
         self._hashes = {height: block for height, block in self._hashes.items() if height >= first.checkpoint}
-        report = _verify_one(first, lines, self._known, self._hashes)
+        report = self._verify(first, lines)
         if earlier is not None:
             report = replace(max(report, earlier, key=lambda item: item.height), checkpoint=earlier.checkpoint)
-        self.report = report
+        self._report = report
         return report
 
+    def _verify(self, first: Export, lines: Iterator[bytes]) -> ExportReport:
+        known = self._known
+        genesis = known.genesis
+        require(first.cluster == genesis.cluster, "the audit log is from another cluster than the genesis file")
+        if first.checkpoint:
+            replay, header, approval = self._start_at_checkpoint(lines)
+        else:
+            replay, header = _start_at_genesis(lines, genesis)
+            approval = header
+        require(header.height == first.checkpoint, "the checkpoint does not match the first line of the export")
+        self._link(header)
+        for line in islice(lines, max(0, first.height - first.checkpoint)):
+            replay.epoch_chain.require_supported(known)
+            height = header.height + 1
+            try:
+                block = _read(line, ExportedBlock)
+                self._observe(header, block.entries)
+                header = _next_block(block, header, replay)
+                # The first voter could otherwise approve a false state, and continue it with the genuine blocks.
+                require(height != approval.height or header == approval, "another block approved the checkpoint")
+                self._link(header)
+            except VerificationError as error:
+                raise VerificationError(f"block {height}: {error}") from None
+            # Other blocks are left out to save memory, because no decision certificate ends in them.
+            if known.is_outgrown(header.epoch) or any(isinstance(entry.data, Tally) for entry in block.entries):
+                self._to_confirm.add(header.hash)
+        require(
+            (header.height, header.size, header.head) == (first.height, first.size, first.head),
+            f"the audit log ends at block {header.height}, which does not match the first line of the export",
+        )
+        known.learn(replay.epoch_chain)
+        if approval.height > header.height:
+            known.require_proven(approval)
+        counts = dict(replay.counts)
+        return ExportReport(
+            genesis.cluster, header.height, header.size, header.head, replay.epoch.number, replay.proposals,
+            len(replay.open), {name: counts.get(name, 0) for name in ("approved", "rejected", "no_quorum", "expired")},
+            counts.get("executed", 0), tuple(replay.faulty), first.checkpoint,
+        )  # fmt: skip
 
-def verify_one_export(lines: Iterator[bytes], known: EpochChain, observe: Observer) -> ExportReport:
-    """Verify a single export like `verify_export`, and call `observe` before and after each block."""
-    return _verify_one(_read(next(lines, b""), Export), lines, known, {}, observe)
+    def _link(self, header: Header) -> None:
+        self._known.check_block(header)
+        is_same = self._hashes.setdefault(header.height, header.hash) == header.hash
+        require(is_same, f"two exports have different blocks at height {header.height}")
+        self.last = max(self.last or header, header, key=lambda block: block.height)
+        self._observe(header, ())
 
-
-def _verify_one(
-    first: Export,
-    lines: Iterator[bytes],
-    known: EpochChain,
-    hashes: dict[int, str],
-    observe: Observer = lambda *_: None,
-) -> ExportReport:
-    """Verify one export. `hashes` has the blocks of earlier exports by height, and gets those of this export."""
-    genesis = known.genesis
-    require(first.cluster == genesis.cluster, "the audit log is from another cluster than the genesis file")
-    replay, header = _start_at_checkpoint(lines, known) if first.checkpoint else _start_at_genesis(lines, genesis)
-    require(header.height == first.checkpoint, "the checkpoint does not match the first line of the export")
-    _link(header, known, hashes)
-    observe(header, ())
-    for line in islice(lines, max(0, first.height - first.checkpoint)):
-        replay.epoch_chain.require_supported(known)
-        height = header.height + 1
-        try:
-            block = _read(line, ExportedBlock)
-            observe(header, block.entries)
-            header = _next_block(block, header, replay)
-            _link(header, known, hashes)
-            observe(header, ())
-        except VerificationError as error:
-            raise VerificationError(f"block {height}: {error}") from None
-    require(
-        (header.height, header.size, header.head) == (first.height, first.size, first.head),
-        f"the audit log ends at block {header.height}, which does not match the first line of the export",
-    )
-    known.learn(replay.epoch_chain)
-    counts = dict(replay.counts)
-    return ExportReport(
-        genesis.cluster, header.height, header.size, header.head, replay.epoch.number, replay.proposals,
-        len(replay.open), {name: counts.get(name, 0) for name in ("approved", "rejected", "no_quorum", "expired")},
-        counts.get("executed", 0), tuple(replay.faulty), first.checkpoint,
-    )  # fmt: skip
-
-
-def _link(header: Header, known: EpochChain, hashes: dict[int, str]) -> None:
-    known.check_block(header)
-    is_same = hashes.setdefault(header.height, header.hash) == header.hash
-    require(is_same, f"two exports have different blocks at height {header.height}")
+    def _start_at_checkpoint(self, lines: Iterator[bytes]) -> tuple[AuditLogReplay, Header, Header]:
+        """Return the replay of a checkpoint's state, the checkpoint's block, and the block that approved it."""
+        known = self._known
+        verifier = StateVerifier(known.genesis)
+        state = []
+        while not verifier.is_complete:
+            verifier.epoch_chain.require_supported(known)
+            state.append(verifier.read(next(lines, b"")))
+        known.learn(verifier.epoch_chain)
+        known.check_block(verifier.decision.commit.record.header)
+        self._to_confirm.update(line.hash for line in state if isinstance(line, KeptBlock))
+        header = verifier.header
+        earlier = EpochChain(known.genesis)
+        earlier.follow(proof for proof in verifier.epoch_chain.proofs if proof.commit.record.height <= header.height)
+        replay = AuditLogReplay(earlier)
+        replay.resume(state)
+        return replay, header, verifier.decision.commit.record.header
 
 
 def _start_at_genesis(lines: Iterator[bytes], genesis: Genesis) -> tuple[AuditLogReplay, Header]:
@@ -220,22 +263,6 @@ def _start_at_genesis(lines: Iterator[bytes], genesis: Genesis) -> tuple[AuditLo
     _check_entries(block, header, 0, "")
     block.disclosed()
     return AuditLogReplay(EpochChain(genesis)), header
-
-
-def _start_at_checkpoint(lines: Iterator[bytes], known: EpochChain) -> tuple[AuditLogReplay, Header]:
-    verifier = StateVerifier(known.genesis)
-    state = []
-    while not verifier.is_complete:
-        verifier.epoch_chain.require_supported(known)
-        state.append(verifier.read(next(lines, b"")))
-    known.learn(verifier.epoch_chain)
-    known.check_block(verifier.decision.commit.record.header)
-    header = verifier.header
-    earlier = EpochChain(known.genesis)
-    earlier.follow(tuple(proof for proof in verifier.epoch_chain.proofs if proof.commit.record.height <= header.height))
-    replay = AuditLogReplay(earlier)
-    replay.resume(state)
-    return replay, header
 
 
 def _next_block(block: ExportedBlock, parent: Header, replay: AuditLogReplay) -> Header:

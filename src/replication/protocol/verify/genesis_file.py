@@ -6,12 +6,13 @@ import os  # noqa: TID251  # this module is the verifier's only I/O
 from pathlib import Path  # noqa: TID251
 from typing import Final
 
-from replication._util.files import read_file  # noqa: TID251
+from replication._util.files import atomic_write, read_file  # noqa: TID251
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.errors import OperatorError, VerificationError, prefix_errors
 from replication.protocol.errors import GenesisError
 from replication.protocol.schema.genesis import Genesis, parse_genesis
 from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.errors import require
 
 EPOCHS_FILE: Final = "epochs.json"
 """The name of the file beside the genesis file with the epoch changes that a host has verified."""
@@ -54,3 +55,19 @@ def load_epochs(directory: Path, genesis: Genesis) -> EpochChain:
             f"{path} is damaged, or is left from another cluster ({error}). Replace it with another host's copy, or "
             "delete it. This host then trusts the first voters' keys again, until it has learned the changes."
         ) from error
+
+
+def store_epochs(genesis_file: Path, chain: EpochChain) -> None:
+    """Merge a chain with `EPOCHS_FILE` beside a genesis file, so that both have the newest epochs of either.
+
+    Raises:
+        ReplicationError: The file is damaged, or contradicts the chain.
+        OSError: The file cannot be written.
+    """
+    stored = load_epochs(genesis_file.parent, load_genesis(genesis_file))
+    require(stored.genesis.cluster == chain.genesis.cluster, f"{genesis_file.parent} now has another cluster")
+    chain.learn(stored)
+    if stored.learn(chain):
+        with atomic_write(genesis_file.with_name(EPOCHS_FILE)) as stream:
+            os.fchmod(stream.fileno(), 0o644)  # If root runs a command, the directory's owner must still read.
+            stream.write(stored.text)

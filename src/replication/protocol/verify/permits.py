@@ -264,6 +264,7 @@ def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = N
     epoch_chain.follow(audit.epochs)
     if known is not None:
         epoch_chain.learn(known)
+        epoch_chain.confirmed = known.confirmed
     return epoch_chain
 
 

@@ -15,6 +15,7 @@ from replication.errors import NotFoundError, RemoteError, ResponseError
 from replication.protocol.schema.permits import Permit
 from replication.protocol.verify.certificate import CertificateReport, verify_certificate
 from replication.protocol.verify.epochs import EpochChain, EpochProof
+from replication.protocol.verify.errors import OutgrownError
 from replication.protocol.verify.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall, review_outcome
 from replication.ui.activity.reports import CallReports, key_of
@@ -99,9 +100,9 @@ async def _certificates(client: AsyncClient, calls: Iterable[LoggedCall], proble
             continue
         try:
             certificates.append((await client.certificate(call.proposal_id)).text)
-        except (RemoteError, ResponseError) as error:
+        except (RemoteError, ResponseError, OutgrownError) as error:
             problems["approver decisions"] = str(error)
-            if not isinstance(error, NotFoundError):  # An archived decision must not hide the later ones.
+            if not isinstance(error, NotFoundError | OutgrownError):  # An old decision must not hide the later ones.
                 break
     return tuple(certificates)
 

@@ -7,7 +7,7 @@ decisions therefore comes from f + 1 matching voters, and their content from ver
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -17,7 +17,13 @@ from replication.api.client import AsyncClient
 from replication.api.messages import EntryPage, GetCertificateRequest, ListEntriesRequest
 from replication.errors import OperatorError, UnavailableError, VerificationError
 from replication.protocol.schema.records import AuditEventType, Proposal
-from replication.protocol.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
+from replication.protocol.verify.certificate import (
+    CertificateReport,
+    DecisionCertificate,
+    claimed_block,
+    verify_certificate,
+)
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read
 from replication.ui.activity.voters import VoterPanel
 
@@ -33,6 +39,16 @@ class VerifiedDecision:
     proposal: Proposal
     report: CertificateReport
 
+    @classmethod
+    def of(cls, certificate: str, known: EpochChain) -> VerifiedDecision:
+        """Verify a decision certificate like `verify_certificate`."""
+        report = verify_certificate(certificate, known.genesis, known)
+        return cls(read(certificate.encode(), DecisionCertificate).proposal.item, report)
+
+
+ArchiveReader = Callable[[EpochChain, range], tuple[range, list[VerifiedDecision]]]
+"""A blocking function that returns the first part of a range of sequence numbers that it has, and its decisions."""
+
 
 class _TallyId(NamedTuple):
     """The identity of the audit entry that decides a proposal."""
@@ -43,11 +59,11 @@ class _TallyId(NamedTuple):
 
 
 async def follow_decisions(
-    client: AsyncClient, start: int = 0, *, is_following: bool = True
+    client: AsyncClient, start: int = 0, *, is_following: bool = True, read_archive: ArchiveReader | None = None
 ) -> AsyncGenerator[VerifiedDecision | range, None]:
     """Yield every decision from the audit sequence number `start` on. To resume, pass `report.sequence + 1`.
 
-    A range stands for the audit entries that were archived before they were read. To resume after it, pass its `stop`.
+    A range stands for archived audit entries that `read_archive` does not have. To resume after it, pass its `stop`.
 
     Without `is_following`, the iteration ends at about the length that the audit log had at its start.
 
@@ -65,8 +81,14 @@ async def follow_decisions(
         # More than f voters must report a gap. The pages of fewer are ignored, because they may omit tallies.
         archived = sorted((page.archived_size for page in pages.values()), reverse=True)[max_faulty]
         if start < archived:
-            yield range(start, archived)
-            start = archived
+            found, decisions = range(archived, archived), list[VerifiedDecision]()
+            if read_archive is not None:
+                found, decisions = await asyncio.to_thread(read_archive, panel.epochs.copy(), range(start, archived))
+            if start < found.start:
+                yield range(start, found.start)
+            for decision in decisions:
+                yield decision
+            start = found.stop
             continue
         confirmed = _confirmed_tallies(
             {name: page for name, page in pages.items() if page.archived_size <= start}, max_faulty
@@ -124,10 +146,11 @@ def _confirmed_tallies(pages: Mapping[str, EntryPage], max_faulty: int) -> list[
 async def _fetch_decision(panel: VoterPanel, tally: _TallyId) -> VerifiedDecision:
     """Return a tally's decision from any valid decision certificate. All voters are asked, so none can delay it."""
     certificates = await panel.ask(lambda voter: panel.call(voter, GetCertificateRequest(tally.proposal_id)))
-    for certificate in certificates.values():
+    for voter, certificate in certificates.items():
         with suppress(VerificationError, OperatorError):  # A newer protocol is reported below.
-            report = verify_certificate(certificate.text, panel.epochs.genesis, panel.epochs)
-            if report.entry_hash == tally.hash:
-                return VerifiedDecision(read(certificate.text.encode(), DecisionCertificate).proposal.item, report)
+            panel.epochs.report(voter, [claimed_block(certificate.text.encode())])
+            decision = VerifiedDecision.of(certificate.text, panel.epochs)
+            if decision.report.entry_hash == tally.hash:
+                return decision
     panel.epochs.require_supported()
     raise UnavailableError(f"No voter sent a valid decision certificate of {tally.proposal_id}. Check acp status.")

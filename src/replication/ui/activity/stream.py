@@ -16,7 +16,7 @@ from replication._util.tasks import cancel_all, wait_at_most
 from replication.api.client import AsyncClient
 from replication.errors import UnavailableError, UsageError
 from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls
-from replication.ui.activity.decisions import POLL_SECONDS, VerifiedDecision, follow_decisions
+from replication.ui.activity.decisions import POLL_SECONDS, ArchiveReader, VerifiedDecision, follow_decisions
 
 BATCH_SIZE: Final = 500
 """The number of undelivered records at which the readers pause."""
@@ -86,7 +86,7 @@ class Gap:
 
 
 Record = LoggedCall | VerifiedDecision | Gap | range
-"""A range has the sequence numbers of audit entries that were archived before the stream read them."""
+"""A range has the sequence numbers of audit entries that were archived, and that no available archive has."""
 
 
 class DecisionLog:
@@ -97,15 +97,23 @@ class DecisionLog:
         cursor: The position at which to start.
         is_following: Whether to wait for new records, and for the voters during an outage.
         warn: A function that receives a message about a problem that does not end the stream.
+        read_archive: The source of the decisions that the voters have archived.
     """
 
     def __init__(
-        self, client: AsyncClient, cursor: StreamCursor, *, is_following: bool, warn: Callable[[str], object]
+        self,
+        client: AsyncClient,
+        cursor: StreamCursor,
+        *,
+        is_following: bool,
+        warn: Callable[[str], object],
+        read_archive: ArchiveReader | None = None,
     ) -> None:
         self._client = client
         self._cursor = cursor
         self._is_following = is_following
         self._warn = warn
+        self._read_archive = read_archive
         self._records: list[Record] = []
         self._has_news = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -171,7 +179,9 @@ class DecisionLog:
         while True:
             try:
                 start = self._cursor.sequence
-                async for decision in follow_decisions(self._client, start, is_following=self._is_following):
+                async for decision in follow_decisions(
+                    self._client, start, is_following=self._is_following, read_archive=self._read_archive
+                ):
                     if isinstance(decision, range):
                         self._warn(
                             f"The decisions in the archived entries {decision.start} to {decision[-1]} are missing."

@@ -25,9 +25,9 @@ from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
 from replication.api.messages import AuditHead
 from replication.errors import ConflictError, OperatorError, ReplicationError, UnavailableError
-from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.records import Commit, Header, QuorumCertificate
 from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import Export, ExportReport
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Verifier:
         self._client = client
         self._task: asyncio.Task[None] | None = None
 
-    def start(self, genesis: Genesis, source: str, voters: Collection[str]) -> None:
+    def start(self, known: EpochChain, source: str, voters: Collection[str]) -> None:
         """Start to verify the audit log of `source`, and to compare it with the heads of `voters`.
 
         Raises:
@@ -121,7 +121,7 @@ class Verifier:
                 return
             raise ConflictError(f"The audit log of {self.latest.source} is being verified. Wait, or cancel that run.")
         self.latest = Verification(source, host_time_ms())
-        self._task = asyncio.create_task(self._run(self.latest, genesis, voters))
+        self._task = asyncio.create_task(self._run(self.latest, known, voters))
 
     async def cancel(self) -> None:
         """Stop the running verification, if any, and wait until its process has ended."""
@@ -132,9 +132,9 @@ class Verifier:
             job.error = "The verification was canceled."
             job.finished_ms = host_time_ms()
 
-    async def _run(self, job: Verification, genesis: Genesis, voters: Collection[str]) -> None:
+    async def _run(self, job: Verification, known: EpochChain, voters: Collection[str]) -> None:
         try:
-            await self._verify(job, genesis, voters)
+            await self._verify(job, known, voters)
         except (ReplicationError, OSError) as error:
             job.error = str(error)[:1000]
         except Exception:
@@ -143,12 +143,12 @@ class Verifier:
         finally:
             job.finished_ms = host_time_ms()
 
-    async def _verify(self, job: Verification, genesis: Genesis, voters: Collection[str]) -> None:
+    async def _verify(self, job: Verification, known: EpochChain, voters: Collection[str]) -> None:
         # The heads are read first, so that an export from an up-to-date node covers all of them.
         heads = dict(zip(voters, await asyncio.gather(*map(self._head, voters)), strict=True))
         prefixes: dict[int, tuple[int, str] | None] = {head.height: None for head in heads.values() if head}
         async with aclosing(self._lines(job, prefixes)) as lines:
-            result = await _verify_in_child(genesis, lines)
+            result = await _verify_in_child(known, lines)
         if (report := result.report) is not None:
             comparisons = (self._compare(voter, head, report, prefixes) for voter, head in heads.items())
             job.heads = list(map(ComparedHead, heads, await asyncio.gather(*comparisons), heads.values()))
@@ -219,7 +219,7 @@ async def _next_line(stream: AsyncIterator[str], source: str) -> bytes | None:
     return None if line is None else line.encode().replace(b"\n", b"\0")
 
 
-async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _VerifierOutput:
+async def _verify_in_child(known: EpochChain, lines: AsyncIterator[bytes]) -> _VerifierOutput:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "replication.ui.console.verifier_main"),
         stdin=asyncio.subprocess.PIPE,
@@ -230,7 +230,7 @@ async def _verify_in_child(genesis: Genesis, lines: AsyncIterator[bytes]) -> _Ve
     pipe = cast("asyncio.StreamWriter", process.stdin)
     try:
         with suppress(BrokenPipeError, ConnectionResetError):  # The verifier exits at the first invalid line.
-            pipe.write(b64encode(genesis.raw) + b"\n")
+            pipe.write(b64encode(known.genesis.raw) + b"\n" + known.text)
             async for line in lines:
                 pipe.write(line + b"\n")
                 await pipe.drain()

@@ -1,8 +1,8 @@
 """The child process in which the console verifies an audit log export.
 
-Standard input has the genesis file in base64 on the first line, followed by the export. Standard output gets one JSON
-object: an `ExportReport` under `report`, the reason why the export is invalid under `problem`, or the reason why this
-release cannot verify it under `error`.
+Standard input has the genesis file in base64 on the first line, the known epochs on the second, and then the export.
+Standard output gets one JSON object: an `ExportReport` under `report`, the reason why the export is invalid under
+`problem`, or the reason why this release cannot verify it under `error`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 
 from replication.errors import OperatorError, VerificationError
 from replication.protocol.schema.genesis import parse_genesis
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import verify_export
 
 NICENESS = 10
@@ -27,7 +28,8 @@ def main() -> None:
     genesis = parse_genesis(b64decode(sys.stdin.buffer.readline()))
     result: dict[str, object]
     try:
-        result = {"report": verify_export(sys.stdin.buffer, genesis)}
+        known = EpochChain.read(sys.stdin.buffer.readline(), genesis)
+        result = {"report": verify_export(sys.stdin.buffer, genesis, known)}
     except (VerificationError, OperatorError) as error:
         key = "problem" if isinstance(error, VerificationError) else "error"
         result = {key: str(error)[:1000].encode(errors="replace").decode()}

@@ -20,7 +20,7 @@ from tests.support.policy.findings import explanation
 from tests.support.protocol.approvers import Phone, sample_approver_ledger
 from tests.support.protocol.bad_names import BAD_FAMILIES
 from tests.support.protocol.late_votes import LATE_CERTIFICATES
-from tests.support.protocol.ledger_builder import REVIEW_KEY, LedgerBuilder, real_key, sample_ledger
+from tests.support.protocol.ledger_builder import REVIEW_KEY, LedgerBuilder, grow, known_epochs, real_key, sample_ledger
 from tests.support.protocol.limits import agreed, charge
 from tests.support.protocol.newer_protocol import NEXT_VERSION, activate_next_version, with_unknown_field
 from tests.support.protocol.status_lists import (
@@ -38,7 +38,7 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.enforcer.gate import cache
 from replication.enforcer.gate.gate import Gate
 from replication.errors import VerificationError
-from replication.protocol.schema.epochs import Remove, RepairClock
+from replication.protocol.schema.epochs import Add, Remove, RepairClock
 from replication.protocol.schema.genesis import build_genesis, parse_genesis
 from replication.protocol.schema.permits import (
     Permit,
@@ -71,7 +71,8 @@ const fs = require("fs"), vm = require("vm");
   };
   let why = "";
   for (const certificate of certificates) {
-    try { said.push(certificate.files ? await gate(certificate) : (await verify(certificate, genesis)).decision); }
+    const decide = async () => (await verify(certificate.text ?? certificate, genesis, certificate.epochs)).decision;
+    try { said.push(certificate.files ? await gate(certificate) : await decide()); }
     catch (error) { said.push(""); why = `${error.constructor.name}: ${error.message}`; }
   }
   console.log(JSON.stringify([said, why]));
@@ -120,6 +121,22 @@ def forged(rng: random.Random, text: str) -> str:
     document = json.loads(text)
     path, value = rng.choice([item for item in leaves(document) if item[0]])
     return encode(changed_at(document, path, rng.choice(other_values(value, {"approved", "m2"})))).decode()
+
+
+def test_verify_page_with_the_epochs_refuses_what_the_first_key_signed_alone(page: Page) -> None:
+    genuine, early, late, other_end = (LedgerBuilder(1, key=real_key) for _ in range(4))
+    genuine.decide("quarantine", "early")
+    grow(genuine).decide()
+    for _ in range(20):
+        late.block()
+    other_end.change(Add(other_end.voter("x2")))
+    other_end.block(other_end.rejoin("x2"))
+    for fork in early, late, other_end:
+        fork.decide("terminate", "payroll")
+    texts = [certificates(builder)[-1] for builder in (early, late, other_end, genuine)]
+    assert page(genuine, texts)[0] == ["approved"] * 4
+    epochs = known_epochs(genuine).text.decode()
+    assert page(genuine, [{"text": text, "epochs": epochs} for text in texts])[0] == ["", "", "", "approved"]
 
 
 def test_verify_page_matches_python_verifier_on_certificates(page: Page) -> None:

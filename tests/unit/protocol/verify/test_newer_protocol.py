@@ -129,7 +129,7 @@ def test_console_verifier_reports_a_newer_protocol_as_an_error_and_not_as_a_prob
     monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     builder = upgraded()
-    given = b"".join([b64encode(builder.genesis.raw) + b"\n", *builder.export()])
+    given = b"".join([b64encode(builder.genesis.raw) + b"\n", EpochChain(builder.genesis).text, *builder.export()])
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(given)))
     monkeypatch.setattr(verifier_main, "NICENESS", 0)
     verifier_main.main()

@@ -1,0 +1,322 @@
+"""Tests that the first key of a grown cluster deceives nobody who knows the growth, while early decisions survive."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+import json
+from base64 import b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tests.support.protocol.checkpoints import archive_all, new_store, prepare
+from tests.support.protocol.ledger_builder import LedgerBuilder, grow, known_epochs
+
+from acp_harness.simulation.signatures import FastKey
+from replication._util.codec import decode, encode
+from replication._util.limits import DAY_MS
+from replication.api.client import AsyncClient
+from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, expand
+from replication.cli.audit.archived_proposal import ArchivedProposal, archived_decisions
+from replication.cli.audit.audit_sources import load_from_exports
+from replication.cli.audit.audit_verify import _report
+from replication.cli.audit.verify import verify
+from replication.errors import PeerError, UnavailableError, VerificationError
+from replication.node.core.state_machine import Core, Fetch
+from replication.node.storage.archives import archive_name
+from replication.node.storage.checkpoints import next_checkpoint
+from replication.node.storage.database import merkle_path
+from replication.node.storage.state_transfer import Installer, state_lines
+from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ordering.messages import Proposed
+from replication.protocol.schema.epochs import Add, Replace
+from replication.protocol.schema.records import Propose, Signed, VerdictRoot
+from replication.protocol.verify.copies import LogCopy
+from replication.protocol.verify.export import Export
+from replication.protocol.verify.permits import LogExcerpt, PermitAudit, RootProof
+from replication.ui.console import verifier_main
+from replication.verify import verify_certificate, verify_export
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+@pytest.fixture(autouse=True)
+def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
+
+
+def founded(voters: int = 1) -> LedgerBuilder:
+    """Return a new ledger. Two of them have the same genesis file and keys."""
+    builder = LedgerBuilder(voters)
+    builder.keys |= {name: FastKey(name) for name in ("x4", "x5")}
+    return builder
+
+
+def grown(voters: int = 1) -> LedgerBuilder:
+    """Return a ledger with the early decision prop-0001, which then grew until all founders may be faulty."""
+    builder = founded(voters)
+    builder.decide("quarantine", "early")
+    for _ in range(5):
+        builder.block()
+    grow(builder, [f"x{number + 1}" for number in range(2 * voters + 1)])
+    old_key, builder.keys["m1"] = builder.keys["m1"], FastKey("new")
+    replacement, builder.keys["m1"] = builder.voter("m1"), old_key
+    builder.change(Replace("m1", replacement))
+    builder.keys["m1"] = FastKey("new")
+    builder.decide()
+    return builder
+
+
+def forged(trick: str = "low height", voters: int = 1) -> LedgerBuilder:
+    """Return a fork in which the founders terminate an agent, a year after the growth."""
+    fork = founded(voters)
+    fork.now_ms += 365 * DAY_MS
+    for _ in range(50 * (trick == "great height")):
+        fork.block()
+    if trick == "own growth":
+        grow(fork, ["x3", "x2", "x1"])
+    if trick == "later epoch":
+        fork.block(fork.rejoin("m1"))
+    fork.decide("terminate", "payroll")
+    return fork
+
+
+def directory_of(builder: LedgerBuilder, directory: Path) -> Path:
+    (directory / "genesis.json").write_bytes(builder.genesis.raw)
+    (directory / "epochs.json").write_bytes(known_epochs(builder).text)
+    return directory
+
+
+def saved(path: Path, *lines: bytes) -> Path:
+    path.write_bytes(b"".join(lines))
+    return path
+
+
+def save_archive(directory: Path, voter: str, lines: list[bytes]) -> Path:
+    first = decode(lines[0].strip(), Export)
+    name = archive_name(voter, first.checkpoint and first.checkpoint + 1, first.height)
+    return saved(directory / name, gzip.compress(b"".join(lines)))
+
+
+@pytest.mark.parametrize("voters", [1, 2])
+@pytest.mark.parametrize("trick", ["low height", "great height", "own growth", "later epoch"])
+def test_forgery_of_the_founders_is_refused_by_every_reader(trick: str, voters: int, tmp_path: Path) -> None:
+    genuine, fork = grown(voters), forged(trick, voters)
+    genesis, known = genuine.genesis, known_epochs(genuine)
+    directory = directory_of(genuine, tmp_path)
+    certificate = saved(tmp_path / "forged.json", fork.certificate(fork.store.state.proposals))
+    export, log = saved(tmp_path / "forged.jsonl", *fork.export()), saved(tmp_path / "log.jsonl", *genuine.export())
+    assert verify_certificate(certificate.read_bytes(), genesis).authorizes
+    readers: list[Callable[[], object]] = [
+        lambda: verify([certificate], directory=directory),
+        lambda: verify([certificate], genesis=directory / "genesis.json"),
+        lambda: verify([certificate, log], directory=directory),
+        lambda: verify([certificate, export], directory=directory),
+        lambda: verify([export], directory=directory),
+        lambda: verify_certificate(certificate.read_bytes(), genesis, known.copy()),
+        lambda: verify_export(fork.export(), genesis, known.copy()),
+        lambda: load_from_exports(expand([export], genesis), known.copy(), 100),
+    ]
+    for reader in readers:
+        with pytest.raises(VerificationError):
+            reader()
+
+
+def test_forgery_is_refused_by_the_consoles_verifier(
+    monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    genuine = grown()
+    given = b"".join([b64encode(genuine.genesis.raw) + b"\n", known_epochs(genuine).text, *forged().export()])
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(given)))
+    monkeypatch.setattr(verifier_main, "NICENESS", 0)
+    verifier_main.main()
+    assert list(json.loads(capsysbinary.readouterr().out)) == ["problem"]
+
+
+def test_forgery_of_a_verdict_root_is_refused_in_a_permit_audit(tmp_path: Path) -> None:
+    genuine, fork = grown(), founded()
+    [*_, entry] = entries = fork.block(fork.sign("m1", VerdictRoot, first=1, size=1, root="ab" * 32)).entries
+    index = len(entries) - 1
+    root = RootProof(fork.committed[-1].certificate, entry, index, len(entries), merkle_path(entries, index))
+    audit = saved(tmp_path / "audit.json", encode(PermitAudit(fork.now_ms, (), (LogExcerpt("m1", (), root),), ())))
+    verify([audit], directory=directory_of(fork, tmp_path))
+    with pytest.raises(VerificationError):
+        verify([audit], directory=directory_of(genuine, tmp_path))
+
+
+def test_forgery_that_verified_before_the_growth_was_known_is_refused_afterward() -> None:
+    genuine, fork = grown(), forged()
+    known = known_epochs(founded())
+    verify_export(fork.export(), fork.genesis, known)
+    known.learn(known_epochs(genuine))
+    with pytest.raises(VerificationError):
+        verify_certificate(fork.certificate(1), fork.genesis, known)
+
+
+def test_early_decision_needs_the_audit_log_and_a_later_one_does_not(tmp_path: Path) -> None:
+    genuine = grown()
+    directory = directory_of(genuine, tmp_path)
+    early = saved(tmp_path / "early.json", genuine.certificate(1))
+    verify([saved(tmp_path / "late.json", genuine.certificate(genuine.store.state.proposals))], directory=directory)
+    with pytest.raises(VerificationError):
+        verify([early], directory=directory)
+    verify([early, saved(tmp_path / "log.jsonl", *genuine.export())], directory=directory)
+    archive_all(genuine)  # The quarantine is in force, so the checkpoint keeps its block.
+    verify([early, saved(tmp_path / "log.jsonl", *genuine.export())], directory=directory)
+
+
+def test_verifier_with_only_the_genesis_file_warns_and_believes_a_given_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    genuine = grown()
+    genesis = saved(tmp_path / "genesis.json", genuine.genesis.raw)
+    certificate, log = saved(tmp_path / "forged.json", forged().certificate(1)), tmp_path / "log.jsonl"
+    verify([certificate], genesis=genesis)
+    assert "warning" in capsys.readouterr().err
+    with pytest.raises(VerificationError):
+        verify([certificate, saved(log, *genuine.export())], genesis=genesis)
+    capsys.readouterr()
+    verify([log], directory=directory_of(genuine, tmp_path))
+    assert "warning" not in capsys.readouterr().err
+
+
+def test_comparison_of_copies_blames_only_the_fork_and_not_a_node_that_catches_up() -> None:
+    genuine, lagging = grown(), founded()
+    lagging.decide("quarantine", "early")
+    copies = {}
+    for voter, builder in {"m1": forged(), "x1": lagging, "x2": genuine, "x3": genuine}.items():
+        copies[voter] = LogCopy()
+        copies[voter].verify(builder.export(), known_epochs(genuine), lambda _: None)
+    results = [_report(voter, copies, None, copies["x3"].size).result for voter in copies]
+    assert results == ["invalid", "behind", "valid", "valid"]
+
+
+@pytest.mark.parametrize(
+    ("liars", "down", "is_accepted"), [("", "x2 x3", True), ("", "x1 x2 x3", False), ("m1", "", False)]
+)
+def test_client_accepts_an_early_certificate_only_from_more_than_f_voters(
+    liars: str, down: str, is_accepted: bool
+) -> None:
+    genuine, fork = grown(), forged()
+
+    async def call(_request: object, node: str = "m1") -> object:
+        if node in down:
+            raise UnavailableError("The node is down.")
+        return SimpleNamespace(text=(fork if node in liars else genuine).certificate(1).decode())
+
+    client: Any = object.__new__(AsyncClient)
+    vars(client).update(_call=call, _call_once=call, config=SimpleNamespace(genesis=genuine.genesis))
+    report = None
+    with suppress(VerificationError):
+        report = asyncio.run(client.certificate("prop-0001", known=known_epochs(genuine))).report
+    assert (report and report.target) == ("early" if is_accepted else None)
+
+
+@pytest.mark.parametrize("has_genuine_copy", [True, False])
+def test_early_archive_counts_only_if_the_later_log_continues_it(has_genuine_copy: bool, tmp_path: Path) -> None:
+    genuine, fork = founded(), forged()
+    genuine.decide("quarantine", "early", reject=True)
+    lines = archive_all(genuine)
+    grow(genuine)
+    save_archive(tmp_path, "a", fork.export())
+    save_archive(tmp_path, "z", fork.export())
+    if has_genuine_copy:
+        save_archive(tmp_path, "m1", lines)
+    archives = archives_in([tmp_path], genuine.genesis)
+    size = decode(lines[0].strip(), Export).size
+
+    def reader() -> tuple[Any, Callable[[], None]]:
+        known = known_epochs(genuine)
+        return known, lambda: confirm_early_blocks(known, archives, map(bytes.decode, genuine.export()))
+
+    archived = ArchivedProposal("prop-0001", *reader())
+    assert archived.search(archives, with_receipts=True) == has_genuine_copy
+    assert not has_genuine_copy or archived.info().target == "early"
+    _, decisions = archived_decisions(archives, *reader(), range(size))
+    assert [decision.report.target for decision in decisions] == ["early"] * has_genuine_copy
+    export = saved(tmp_path / "log.jsonl", *genuine.export())
+    report = load_from_exports(expand([tmp_path, export], genuine.genesis), known_epochs(genuine), 100)
+    assert ("payroll" in str(report.data.proposals), not report.gap) == (False, has_genuine_copy)
+
+
+def test_checkpoint_approval_by_the_first_key_needs_the_log_or_more_than_f_voters() -> None:
+    genuine, forger = founded(), founded()
+    for builder in genuine, forger:
+        builder.decide("quarantine", "early")
+    forger.now_ms += 1
+    forger.change(prepare(forger.store))
+    archive_all(genuine)
+    grow(genuine)
+    known = known_epochs(genuine)
+    export = genuine.export()
+    verify_export(export, genuine.genesis, known_epochs(genuine))
+    export[1] = encode(next_checkpoint(forger.store))
+    with pytest.raises(VerificationError, match="another block approved"):
+        verify_export(export, genuine.genesis, known_epochs(genuine))
+
+    def install(voter: str) -> None:
+        store = new_store(genuine)
+        Installer(store, known, store.head()[0], voter).add(state_lines(genuine.store, genuine.store.base.height))
+
+    for voter in "m1", "m1", "stranger":
+        with pytest.raises(VerificationError):
+            install(voter)
+    install("x1")
+
+
+class NewNode:
+    """A node with an empty database, whose directory knows the epochs of a ledger."""
+
+    def __init__(self, genuine: LedgerBuilder) -> None:
+        store = new_store(genuine)
+        self.core = Core(
+            "x3", genuine.keys["x3"], genuine.genesis, VotingApplication(store.state), store.restored("ab" * 32),
+            disclosures=store.disclosures, known=known_epochs(genuine),
+        )  # fmt: skip
+        self.now_ms = genuine.genesis.created_ms
+        self.core.start(self.now_ms)
+
+    def fetch(self, peer: str, ledger: LedgerBuilder) -> int:
+        """Fetch all blocks that a peer has, and return the new height."""
+        core = self.core
+        page = [(item.block, item.certificate) for item in ledger.committed[core.replica.height :]]
+        core._block_sync.record_height(peer, ledger.height)
+        core._fetching = fetch = Fetch(peer, core.replica.height + 1, 1000, self.now_ms)
+        while page:
+            page = page[core.fetched(fetch, page, ledger.height, self.now_ms) :]
+            core.replica.take_output()
+        return core.replica.height
+
+
+@pytest.mark.parametrize("trick", ["low height", "great height", "own growth", "later epoch"])
+def test_new_node_commits_no_block_of_the_first_keys_fork_and_then_catches_up(trick: str) -> None:
+    genuine, fork = grown(), forged(trick)
+    node = NewNode(genuine)
+    for peer in "m1", "m1 (unverified)", "stranger (unverified)":
+        assert node.fetch(peer, fork) == 0
+    assert node.fetch("x1 (unverified)", genuine) == 0
+    assert node.fetch("x2 (unverified)", genuine) == genuine.height
+
+
+def test_new_node_ignores_a_block_that_the_first_key_coordinates() -> None:
+    genuine, fork = grown(), founded()
+    fork.decide("terminate", "payroll")
+    node = NewNode(genuine)
+    [committed] = fork.committed
+    statement = Signed.by("m1", fork.keys["m1"], node.core.replica._statement_for(Propose, committed.block))
+    for message in Proposed(statement, committed.block), committed.certificate:
+        node.core.receive("m1", message, fork.now_ms)
+    assert node.core.replica.height == 0
+
+
+def test_new_node_refuses_retired_keys_beyond_the_end_of_their_epoch() -> None:
+    genuine, fork = founded(4), founded(4)
+    genuine.change(Add(genuine.voter("x3")))
+    fork.decide("terminate", "payroll")
+    with pytest.raises(PeerError):
+        NewNode(genuine).fetch("m1", fork)
