@@ -33,9 +33,8 @@ from replication.node.storage.checkpoints import next_checkpoint
 from replication.node.storage.database import merkle_path
 from replication.node.storage.state_transfer import Installer, state_lines
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ordering.messages import Proposed
 from replication.protocol.schema.epochs import Add, Replace
-from replication.protocol.schema.records import Propose, Signed, VerdictRoot
+from replication.protocol.schema.records import Prepare, QuorumCertificate, Signed, VerdictRoot
 from replication.protocol.verify.copies import LogCopy
 from replication.protocol.verify.export import Export
 from replication.protocol.verify.permits import LogExcerpt, PermitAudit, RootProof
@@ -308,8 +307,8 @@ def test_new_node_ignores_a_block_that_the_first_key_coordinates() -> None:
     fork.decide("terminate", "payroll")
     node = NewNode(genuine)
     [committed] = fork.committed
-    statement = Signed.by("m1", fork.keys["m1"], node.core.replica._statement_for(Propose, committed.block))
-    for message in Proposed(statement, committed.block), committed.certificate:
+    prepare = Signed.by("m1", fork.keys["m1"], node.core.replica._statement_for(Prepare, committed.block))
+    for message in QuorumCertificate(prepare.record, {"m1": prepare.signature}), committed.block, committed.certificate:
         node.core.receive("m1", message, fork.now_ms)
     assert node.core.replica.height == 0
 

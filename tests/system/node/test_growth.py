@@ -10,7 +10,7 @@ import secrets
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,7 +24,7 @@ from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
-from replication.errors import RemoteError
+from replication.node.storage.archives import list_archives
 
 pytestmark = pytest.mark.cluster
 
@@ -173,7 +173,7 @@ def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_grow
     is_archived: bool, tmp_path: Path
 ) -> None:
     rules = tmp_path / "rules.toml"
-    rules.write_text("audit_log_mib = 64\ncheckpoint_interval_ms = 1000\n" * is_archived)
+    rules.write_text("audit_log_mib = 64\n" * is_archived)
     with closing(IssuedCluster(tmp_path / "cluster")) as cluster:
         root = cluster.root
         first = "--node-dir", root / "node-1"
@@ -186,9 +186,9 @@ def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_grow
         early = cluster.json("propose", "terminate", "agent-7", *first)["id"]
         cluster.approve(early, "node-1")
         with ConnectionOptions(node_dir=root / "node-1").open() as client:
-            while is_archived and not client.audit_entries(0, 1).archived_size:
-                with suppress(RemoteError):  # The voter's share of the log can be full for a moment.
-                    client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1)
+            while is_archived and not list_archives(root / "node-1" / "archives"):
+                client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1)
+            wait_for(lambda: not is_archived or client.audit_entries(0, 1).archived_size, "the checkpoint")
         # The fifth voter starts when the first epoch is already outgrown.
         for number, votes in enumerate((1, 2, 2, 3), 2):
             proposal = cluster.join("node", f"node-{number}")["proposal_id"]
