@@ -1,4 +1,4 @@
-"""Tests that the first key of a grown cluster deceives nobody who knows the growth, while early decisions survive."""
+"""Tests that a verifier that knows of a cluster's growth refuses the first key, and still proves early decisions."""
 
 from __future__ import annotations
 
