@@ -246,7 +246,7 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
     if not any(reads):
         return observed
     memberships, summaries, changes_ms, approvers = zip(*filter(None, reads), strict=True)
-    epochs = client.epoch_chain()
+    epoch = client.epoch_chain().latest
     return replace(
         observed,
         membership=most_common(
@@ -260,9 +260,8 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
         summary=most_common(summaries, lambda item: item.unconfirmed),
         view_changes_ms=most_common(changes_ms),
         approvers=most_common(approvers),
-        rules=epochs.latest.rules,
-        epoch=epochs.latest,
-        epochs=epochs.epochs,
+        rules=epoch.rules,
+        epoch=epoch,
     )
 
 
