@@ -1000,6 +1000,7 @@ class CastVoteRequest(Request[ProposalInfo], frozen=True):
     proposal_id: ProposalId
     value: VoteValue
     reason: Text = ""
+    digest: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{64})?\Z")] = ""
 
 
 class CloseProposalRequest(Request[ProposalInfo], frozen=True):

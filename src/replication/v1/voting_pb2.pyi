@@ -887,6 +887,7 @@ class CastVoteRequest(_message.Message):
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The idempotency key: 1 to 64 characters from A-Z, a-z, 0-9, ".", "_" and "-"."""
     proposal_id: _builtins.str
@@ -895,6 +896,10 @@ class CastVoteRequest(_message.Message):
     """The vote."""
     reason: _builtins.str
     """The reason for the vote, in at most 1,024 characters."""
+    digest: _builtins.str
+    """The digest of the proposal that the caller has reviewed. If it is set, the node votes on no other proposal. This
+    matters after a restore of the only voter, because new proposals then get the IDs of the lost ones.
+    """
     def __init__(
         self,
         *,
@@ -902,10 +907,11 @@ class CastVoteRequest(_message.Message):
         proposal_id: _builtins.str = ...,
         value: Global___VoteValue.ValueType = ...,
         reason: _builtins.str = ...,
+        digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposal_id", b"proposal_id", "reason", b"reason", "request_id", b"request_id", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "proposal_id", b"proposal_id", "reason", b"reason", "request_id", b"request_id", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

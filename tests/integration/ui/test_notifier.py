@@ -34,6 +34,10 @@ class FakeClient:
         self.config = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
         self.proposals: dict[str, ProposalInfo] = {}
         self.is_unreachable = False
+        self.repaired = 0
+
+    def epoch_chain(self) -> Any:
+        return SimpleNamespace(latest=self)
 
     def open(self, number: int, action: str = "terminate") -> str:
         name = f"prop-{number:04d}"
@@ -135,6 +139,35 @@ def test_notifier_with_archived_proposal_reports_it_and_continues(
     with webhook() as approvers:
         asyncio.run(run(client, state, approvers, until=advance))
     assert str(approvers.received).count(f"archived: {first}") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["terminate", "permit"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_notifier_after_restore_ends_lost_proposals_and_announces_a_reused_id(
+    client: FakeClient, tmp_path: Path, action: str, restarts: bool
+) -> None:
+    state = tmp_path / "state"
+    client.open(1, action)
+    client.open(2, action)
+
+    def restore() -> bool:
+        if not client.repaired and state.exists():
+            client.repaired = 3
+            client.proposals.clear()
+            client.proposals["prop-0001"] = replace(client.proposals[client.open(1, action)], target="other")
+        return bool(client.repaired)
+
+    def is_reported() -> bool:
+        restore()
+        return all(text in str(approvers.received) for text in expected)
+
+    expected = ("other", "a clock repair: prop-0001", "a clock repair: prop-0002")
+    with webhook() as approvers:
+        if restarts:
+            asyncio.run(run(client, state, approvers, until=restore))
+        asyncio.run(run(client, state, approvers, until=is_reported))
+    assert [str(approvers.received).count(text) <= 2 for text in expected[1:]] == [True, True], "a title and a line"
 
 
 def test_failing_notification_destination_does_not_delay_others(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -48,12 +48,12 @@ class Team:
         self.phone = Phone(Visitor(f"https://{self.console}"))
         self.permits = PermitClient(self.sidecar)
 
-    def found(self, cluster: IssuedCluster, *options: object) -> None:
+    def found(self, cluster: IssuedCluster, *options: object, executors: Sequence[str] = ()) -> None:
         self.cluster = cluster
         (cluster.root / "policy.toml").write_text(POLICY)
-        cluster.create("--voter=node-1", *options)
+        cluster.create("--voter=node-1", *(f"--executor={name}" for name in executors), *options)
         cluster.start_issuer()
-        cluster.found(["node-1"])
+        cluster.found(["node-1"], executors)
         cluster.start_node("node-1")
         cluster.client("enforcer", "sidecar", [AGENT])
         cluster.client("viewer", "console")

@@ -76,7 +76,8 @@ def test_with_calls_after_erasure_omits_the_arguments(monkeypatch: pytest.Monkey
 def test_submit_vote_for_a_node_that_is_down_reports_it_and_does_not_retry() -> None:
     instructed = list[str]()
 
-    async def vote(_id: str, _value: VoteValue, _reason: str, node: str) -> ProposalInfo:
+    async def vote(_id: str, _value: VoteValue, _reason: str, digest: str, node: str) -> ProposalInfo:
+        assert digest == CALL.digest
         instructed.append(node)
         if node == "node-2":
             raise UnavailableError("down")
@@ -86,8 +87,8 @@ def test_submit_vote_for_a_node_that_is_down_reports_it_and_does_not_retry() -> 
         client: Any = SimpleNamespace(epoch_chain=lambda: EPOCHS, vote=vote)
         cache = ConsoleCache(client, None)
         cache.open = (CALL,)
-        await cache.submit_vote(CALL.id, ["node-1", "node-2"], VoteValue.APPROVE, "")
-        submitted = cache.submitted_vote(CALL.id)
+        await cache.submit_vote(CALL, ["node-1", "node-2"], VoteValue.APPROVE, "")
+        submitted = cache.submitted_vote(CALL)
         assert submitted is not None
         assert (instructed, list(submitted.problems)) == (["node-1", "node-2"], ["node-2"])
         assert asyncio.all_tasks() == {asyncio.current_task()}

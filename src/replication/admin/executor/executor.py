@@ -30,7 +30,7 @@ from replication.api.client.async_client import AsyncClient
 from replication.api.messages import ExecutionOutcome
 from replication.enforcer.gate.sources import node_sources
 from replication.enforcer.gate.sync import StatusListSync
-from replication.errors import ConflictError, ReplicationError, ResponseError
+from replication.errors import ConflictError, NotFoundError, ReplicationError, ResponseError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.validate import MAX_RECEIPTS
 from replication.protocol.schema.records import Receipt, Signed
@@ -280,6 +280,8 @@ class Executor:
             await self.client.report_execution(Signed.by(self.name, self.key, receipt), node=voter)
         except ReplicationError as error:
             logger.warning("%s did not accept the receipt for %s: %s", voter, digest[:16], error)
+            if isinstance(error, NotFoundError):  # The voter is behind, or a restore has lost the decision.
+                return all(pending.proposal != digest for pending in self.status_sync.due())
             return isinstance(error, ConflictError) and error.reason != "EPOCH_ENDED"
         return True
 

@@ -120,7 +120,7 @@ class MembershipKeeper:
         """
         evidence = json.loads(encode(change))
         async with self._connect() as client:
-            previous = await _unless_archived(client, record.proposal_id) if record.proposal_id else None
+            previous = await _last_proposal(client, record) if record.proposal_id else None
             if previous is None or _is_finished(previous):
                 # A repeat after a crash has the same request ID, and therefore creates no second proposal.
                 request_id = f"join-{digest_of((record.grant, record.proposal_id, change))[:32]}"
@@ -147,14 +147,15 @@ class MembershipKeeper:
             raise IssuerUnavailableError(f"The issuer's request to the cluster failed: {error}") from error
 
 
-async def _unless_archived(client: AsyncClient, proposal_id: str) -> ProposalInfo | None:
-    """Return a proposal, or None if it has ended and is archived."""
+async def _last_proposal(client: AsyncClient, record: NameRecord) -> ProposalInfo | None:
+    """Return the last proposal for the holder of a name, or None if it is archived, or a restore has lost it."""
     try:
-        return await client.get_proposal(proposal_id)
+        proposal = await client.get_proposal(record.proposal_id)
     except NotFoundError as error:
-        if error.reason != "ARCHIVED":
+        if error.reason != "ARCHIVED" and not client.epoch_chain().latest.repaired:  # The node is only behind.
             raise
         return None
+    return proposal if (proposal.action, proposal.target) == (GOVERNANCE, record.name) else None
 
 
 def _is_finished(proposal: ProposalInfo) -> bool:

@@ -419,6 +419,7 @@ class AsyncClient:
         value: VoteValue | str,
         reason: str = "",
         *,
+        digest: str = "",
         request_id: str | None = None,
         **options: Unpack[CallOptions],
     ) -> ProposalInfo:
@@ -432,6 +433,8 @@ class AsyncClient:
             proposal_id: The ID of the proposal.
             value: `approve`, `reject` or `abstain`.
             reason: The reason for the vote, in at most 1,024 characters.
+            digest: The `digest` of the proposal that you reviewed. Pass it if time has gone by since, because a restore
+                of the only voter gives the IDs of lost proposals to new ones.
             request_id: The idempotency key. Defaults to a random ID.
             **options: The call options `timeout_seconds` and `node`.
 
@@ -439,11 +442,11 @@ class AsyncClient:
             The proposal after the vote was committed.
 
         Raises:
-            NotFoundError: The proposal does not exist.
+            NotFoundError: The proposal does not exist, or has another digest.
             PermissionDeniedError: The client has neither the node's local socket nor a pinned key.
             ConflictError: The voter has already voted, or the proposal is already decided.
         """
-        request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
+        request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason, digest))  # type: ignore[arg-type]
         options["node"] = options.get("node") or self.config.single().voter_id
         return await self._call_for_proposal(request, **options)
 
@@ -650,6 +653,9 @@ class AsyncClient:
 
         If a node becomes unavailable, the stream resumes at another node. The stream also survives a renewal of the TLS
         certificate. Each entry arrives once and in order.
+
+        The stream ends with `UnavailableError` once no node is left. If the cluster has one voter, it may come back
+        with a shorter audit log, so call `epoch` and ask `EpochChain.resume_at` where to continue.
 
         Args:
             from_sequence: The sequence number of the first entry. 0 selects the oldest entry that is not archived.

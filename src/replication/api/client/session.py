@@ -129,6 +129,7 @@ class ClusterSession(VotingSession):
         self.client = Client(config)
         self._genesis = config.genesis
         self._log: list[AuditEntry] = []
+        self._repaired = 0
         self._decided: dict[str, Proposal] = {}
         self._contents: dict[str, tuple[str, ...]] = {}
         """The content first seen for each proposal ID, to detect a node that later reports different content."""
@@ -154,6 +155,8 @@ class ClusterSession(VotingSession):
 
         Each entry is fetched only once.
         """
+        if (repaired := self.client.epoch().repaired) != self._repaired:  # A restore may have replaced entries.
+            self._log, self._repaired = [], repaired
         while items := self.client.audit_entries(self._log[-1].sequence + 1 if self._log else 0, MAX_PAGE_SIZE).items:
             if self._log and items[0].sequence > self._log[-1].sequence + 1:
                 self._log = []
@@ -424,19 +427,19 @@ class ClusterSession(VotingSession):
         elif first != current:
             raise ResponseError(
                 f"a node now reports {proposal_id} as {proposal.action} {proposal.target}, which differs from "
-                "an earlier report, so a node is faulty. Get the verified content with: acp proposal "
-                f"certificate {proposal_id}"
+                "an earlier report. If the only voter was restored since, call connect again. Otherwise a node is "
+                f"faulty. Get the verified content with: acp proposal certificate {proposal_id}"
             )
 
     def _listed(self, item: messages.ProposalInfo) -> Proposal:
         """Fetch the full proposal for an item of a proposal list, using a cache for decided proposals."""
-        cached = self._decided.get(item.id)
+        cached = self._decided.get(item.digest)
         if cached is not None:
             cached.status = item.status
             return cached
         proposal = _proposal(self._require_proposal(item.id))
         if proposal.result is not None and host_time_ms() > item.decided_ms + LATE_VOTE_MS:  # The votes are final.
-            self._decided[item.id] = proposal
+            self._decided[item.digest] = proposal
         return proposal
 
 

@@ -98,11 +98,13 @@ def _follow_entries(client: Client, start: int | None, limit: int | None, kind: 
 def _watch_with_retry(client: Client, next_sequence: int) -> Iterator[EntryInfo]:
     """Yield audit entries starting at `next_sequence`, retrying indefinitely while no node is reachable."""
     is_disconnected = False
+    epochs = client.config.genesis and client.epoch_chain()
+    repaired = epochs.latest.repaired if epochs else 0
     while True:
         try:
-            next_sequence = _skip_archived(client, next_sequence)
-            for entry in client.watch(next_sequence):
-                next_sequence = entry.sequence + 1
+            next_sequence = _skip_archived(client, next_sequence)  # The response also reveals a restore.
+            for entry in client.watch(epochs.resume_at(next_sequence, repaired) if epochs else next_sequence):
+                next_sequence, repaired = entry.sequence + 1, epochs.latest.repaired if epochs else 0
                 is_disconnected = False
                 yield entry
         except NotFoundError:  # The node has archived the next entry meanwhile.

@@ -72,7 +72,9 @@ class OperatorDecider:
     def vote(self, proposal: ProposalInfo, choice: Choice, reason: str) -> ProposalInfo:
         """Cast each vote that is not cast yet, and return the newest state of the proposal."""
         voters = [voter for voter in self.names if not has_chosen(proposal, voter, choice)]
-        updates = _at_each(voters, lambda voter: self._client.vote(proposal.id, choice, reason, node=voter))
+        updates = _at_each(
+            voters, lambda voter: self._client.vote(proposal.id, choice, reason, digest=proposal.digest, node=voter)
+        )
         return max(updates, key=lambda update: (update.decided, len(update.votes)), default=proposal)
 
     def propose(self, grant: Grant) -> str:

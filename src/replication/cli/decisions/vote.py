@@ -88,7 +88,7 @@ def vote(
     is_final = not yes and not client.epoch().rules.allow_vote_change
     question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
     epochs = _before_vote(client, current, membership, "" if yes else question)
-    proposal = client.vote(proposal_id, value, reason, request_id=request_id)
+    proposal = client.vote(proposal_id, value, reason, digest=current.digest, request_id=request_id)
     if wait:
         proposal = _wait_for_decision(client, proposal, membership)
     proposal = wait_for_receipt(client, proposal, membership)

@@ -127,6 +127,7 @@ class PendingCallFeed:
 
     def describe(self, stored: StoredCall, permit: Permit) -> PendingCall:
         """Return a stored call as its application sees it."""
+        stored = stored.as_of(self._gate.voters().repaired)
         request = permit.request
         max_faulty = self._gate.voters().max_faulty
         return PendingCall(

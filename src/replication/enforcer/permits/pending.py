@@ -112,7 +112,7 @@ class PendingCalls:
             stored = await self._store.run(self._store.find, call.key)
             require_new_step(call, stored)
             if stored is None or not stored.asks_user or call.can_confirm:
-                return stored
+                return stored and stored.as_of(self._gate.voters().repaired)
             # Otherwise a program could confirm an identical call in advance, for a gateway to use.
             await self._tracker.withdraw(stored)
         return None
@@ -127,7 +127,7 @@ class PendingCalls:
         pending = StoredCall(
             call.key,
             request.digest,
-            collector.permit(),
+            permit := collector.permit(),
             evaluation.withdrawal_key,
             keep_until_ms,
             reasons=collector.reasons,
@@ -136,6 +136,7 @@ class PendingCalls:
             step=call.step or call.idempotency_key,
             deadline_ms=request.requested_ms + collector.voters.rules.call_submission_ms,
             asks_user=call.can_confirm and collector.is_confirmable and not request.confirmed_by,
+            epoch=min(proof.verdict.epoch for proof in permit.verdicts.values()),
         )
         slots = collector.voters.rules.max_pending_calls_per_account
         try:
@@ -336,7 +337,8 @@ class PendingCalls:
     async def _end(self, call: ToolCall, stored: StoredCall, review: ReviewStatus) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it.
 
-        If an ended grant, a full limit or a new voter is the cause, nothing is raised, and the call gets new verdicts.
+        If an ended grant, a full limit, a new voter, a restore or a clock repair is the cause, nothing is raised, and
+        the call gets new verdicts.
         """
         if review.cause in (TallyCause.GRANT_ENDED, TallyCause.LIMIT):
             await self._store.run(self._store.finish, stored)
@@ -350,11 +352,18 @@ class PendingCalls:
             require_running(self._gate, call)
             if is_overdue:
                 raise call_error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
-            if await self._is_outgrown(stored):
+            if await self._is_voided(stored, review) or await self._is_outgrown(stored):
                 return
             causes = "; ".join(sorted(set(review.reasons.values()))) or "no reason given"
             detail = f"{stored.proposal_id or 'the call'} ended without a decision ({causes}). A repeat is a new call"
             raise call_error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+
+    async def _is_voided(self, stored: StoredCall, review: ReviewStatus) -> bool:
+        """Return whether a restore or a clock repair has voided the verdicts on a call."""
+        for pause in EPOCH_PAUSES:  # If the voters have lost the proposal, the gate is about to learn of the restore.
+            if stored.proposal_id and not review.proposal_id and stored.epoch >= self._gate.voters().repaired:
+                await asyncio.sleep(pause)
+        return stored.epoch < self._gate.voters().repaired
 
     async def _is_outgrown(self, stored: StoredCall) -> bool:
         """Return whether a call got no proposal because a new voter has raised the quorum above its verdicts."""

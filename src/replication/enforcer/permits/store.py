@@ -141,6 +141,7 @@ class StoredCall(Struct, frozen=True):
         confirmed_by: The user who has confirmed the call, or an empty string.
         answered_ms: The time at which the user confirmed the call or, if the call is finished, declined it. Else 0.
         account: The account of a finished call that asked the user. No quota of the ledger bounds such calls.
+        epoch: The oldest epoch in which a voter gave one of the call's verdicts.
     """
 
     key: str
@@ -162,6 +163,14 @@ class StoredCall(Struct, frozen=True):
     confirmed_by: str = ""
     answered_ms: int = 0
     account: str | None = None
+    epoch: int = 0
+
+    def as_of(self, repaired: int) -> StoredCall:
+        """Return the call without its proposal ID if it is older than the epoch `repaired`.
+
+        A restore of the only voter is such a repair. It may have lost the proposal, and given the ID to another one.
+        """
+        return self if self.epoch >= repaired else structs.replace(self, proposal_id="")
 
     @property
     def needs_confirmation(self) -> bool:
@@ -359,7 +368,7 @@ class CallStore:
             (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
             # A simultaneous resume of the step may have been allowed without review (`use_step`).
             is_unused = not approved_ms or (approved_ms > replaced_ms and step not in current.endings)
-            ended = structs.replace(ended, step=current.step, endings=current.endings)
+            ended = structs.replace(ended, step=current.step, endings=current.endings, epoch=current.epoch)
             if current.asks_user and current.permit is not None:
                 ended = structs.replace(ended, account=current.permit.request.account, answered_ms=declined_ms)
             if proposal_id or current.endings or current.asks_user:

@@ -211,6 +211,13 @@ class ClientService:
         """Cast this voter's vote on a proposal. Repeating the same vote has no effect."""
         requested_by = self._pinned_keys.require(caller)
         proposal = await self._proposal(request.proposal_id)
+        if request.digest not in ("", proposal.digest):
+            raise RequestRejectedError(
+                Reason.UNKNOWN_PROPOSAL,
+                f"{proposal.id} is not the proposal that you reviewed, so {self._voter} cast no vote. After a restore, "
+                "new proposals get the IDs of the lost ones. Review the proposal again.",
+                metadata={"proposal_id": proposal.id},
+            )
         if proposal.evidence is None and not proposal.decided:
             raise RequestRejectedError(
                 RpcReason.EVIDENCE_MISSING,

@@ -169,6 +169,19 @@ class EpochChain:
         begun = (index for index, end in enumerate(self.ends, 1) if end.time_ms < time_ms)
         return self.epochs[max(begun, default=0)]
 
+    def resume_at(self, sequence: int, repaired: int) -> int:
+        """Return the audit sequence number at which a reader continues, so that it skips no entry after a restore.
+
+        The restore of the only voter replaces the end of the audit log, and commits a clock repair. Later entries reuse
+        the sequence numbers and proposal IDs of the lost ones, so a reader that is past that repair must go back to it.
+
+        Args:
+            sequence: The sequence number of the next entry that the reader expects.
+            repaired: The `Epoch.repaired` that the reader knew when it read its last entry.
+        """
+        proofs = (proof for proof in self.proofs if self.at(proof.commit.record.epoch + 1).repaired > repaired)
+        return min([sequence, *(proof.entry.sequence - proof.index for proof in proofs)])
+
     def follow(self, proofs: Iterable[EpochProof]) -> None:
         """Verify consecutive epoch proofs and append them to the chain.
 

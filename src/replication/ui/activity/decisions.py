@@ -43,13 +43,16 @@ class _TallyId(NamedTuple):
 
 
 async def follow_decisions(
-    client: AsyncClient, start: int = 0, *, is_following: bool = True
+    client: AsyncClient, start: int = 0, *, is_following: bool = True, repaired: int = 0
 ) -> AsyncGenerator[VerifiedDecision | range, None]:
     """Yield every decision from the audit sequence number `start` on. To resume, pass `report.sequence + 1`.
 
     A range stands for the audit entries that were archived before they were read. To resume after it, pass its `stop`.
 
     Without `is_following`, the iteration ends at about the length that the audit log had at its start.
+
+    `repaired` is the `Epoch.repaired` under which the caller reached `start`. After a later restore of the only voter,
+    the iteration goes back to that restore.
 
     Raises:
         UnavailableError: Too few voters responded. No decision was skipped, so the caller can resume.
@@ -59,6 +62,15 @@ async def follow_decisions(
     while True:
         panel = VoterPanel(client)
         pages = await _read_pages(client, panel, start)
+        if (resumed := panel.epochs.resume_at(start, repaired)) < start:
+            start, end = resumed, None
+            continue
+        repaired = panel.epochs.latest.repaired
+        if all(page.audit_size < start for page in pages.values()):
+            raise UnavailableError(
+                f"No reachable voter has audit entry {start - 1}, which the cursor has passed. Check acp status. If "
+                "the only voter came back from a disk snapshot, repair it with acp node restore."
+            )
         max_faulty = panel.epochs.latest.max_faulty
         if end is None:
             end = sorted((page.audit_size for page in pages.values()), reverse=True)[max_faulty]
@@ -93,11 +105,6 @@ async def _read_pages(client: AsyncClient, panel: VoterPanel, start: int) -> dic
     epoch = panel.epochs.latest
     if len(pages) < epoch.n - epoch.max_faulty:
         raise UnavailableError(f"Only {len(pages)} of {epoch.n} voters listed the decisions. Check acp status.")
-    if all(page.audit_size < start for page in pages.values()):
-        raise UnavailableError(
-            f"No reachable voter has audit entry {start - 1}, which the cursor has passed. Check acp status. If the "
-            "whole cluster was restored from a backup, start again without the cursor."
-        )
     return pages
 
 

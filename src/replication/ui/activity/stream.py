@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, Self
 
-from msgspec import MsgspecError, msgpack
+from msgspec import MsgspecError, convert, msgpack
 
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all, wait_at_most
@@ -38,11 +38,13 @@ class StreamCursor:
         cluster: The ID of the cluster.
         calls: The cursor of `follow_calls`.
         sequence: The audit sequence number from which decisions are read.
+        repaired: The `Epoch.repaired` under which the stream reached `sequence`.
     """
 
     cluster: str
     calls: str = ""
     sequence: int = 0
+    repaired: int = 0
 
     @classmethod
     def parse(cls, text: str, cluster: str, origin: str) -> Self:
@@ -54,7 +56,8 @@ class StreamCursor:
         advice = "To start again at the oldest event, omit --cursor or delete the cursor file."
         try:
             payload = text.removeprefix(_CURSOR_PREFIX).partition(".")[0]
-            cursor = cls(*msgpack.decode(base64.urlsafe_b64decode(payload + "=="), type=tuple[str, str, int]))
+            fields = msgpack.decode(base64.urlsafe_b64decode(payload + "=="), type=list[str | int])
+            cursor = cls(*convert([*fields, 0][:4], tuple[str, str, int, int]))
         except (ValueError, MsgspecError):
             cursor = None
         if cursor is None or cursor.text != text or cursor.sequence < 0:
@@ -68,7 +71,8 @@ class StreamCursor:
     @property
     def text(self) -> str:
         """The cursor as one word. It ends with a checksum, because a damaged position could skip events."""
-        payload = msgpack.encode((self.cluster, self.calls, self.sequence))
+        # Without a repair, the text has the three fields that release 0.4.0 wrote.
+        payload = msgpack.encode((self.cluster, self.calls, self.sequence, self.repaired)[: 4 if self.repaired else 3])
         encoded = base64.urlsafe_b64encode(payload).decode().rstrip("=")
         return f"{_CURSOR_PREFIX}{encoded}.{sha256(payload).hexdigest()[:8]}"
 
@@ -170,14 +174,16 @@ class DecisionLog:
         warned_at = None
         while True:
             try:
-                start = self._cursor.sequence
-                async for decision in follow_decisions(self._client, start, is_following=self._is_following):
+                async for decision in follow_decisions(
+                    self._client, self._cursor.sequence, is_following=self._is_following, repaired=self._cursor.repaired
+                ):
                     if isinstance(decision, range):
                         self._warn(
                             f"The decisions in the archived entries {decision.start} to {decision[-1]} are missing."
                         )
                     end = decision.stop if isinstance(decision, range) else decision.report.sequence + 1
-                    await self._add(decision, replace(self._cursor, sequence=end))
+                    repaired = self._client.epoch_chain().latest.repaired
+                    await self._add(decision, replace(self._cursor, sequence=end, repaired=repaired))
                 return
             except UnavailableError as error:
                 if not self._is_following:

@@ -58,7 +58,7 @@ def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) 
 def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> VoteForm:
     """Work out whether and how a user can vote on a proposal."""
     cache = console.cache
-    submitted = cache.submitted_vote(proposal.id)
+    submitted = cache.submitted_vote(proposal)
     may_change = cache.rules.allow_vote_change and user.approver is None
     not_signing = {} if cache.overview is None else cache.overview.signing_disabled_reason
     reasons = {

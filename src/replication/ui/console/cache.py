@@ -135,6 +135,7 @@ class ConsoleCache:
         self.forbidden_reason = ""
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
+        """The votes by the digest of their proposal, because a restore of the only voter reuses proposal IDs."""
         self._tasks: set[asyncio.Task[None]] = set()
         """The votes and the other work in progress."""
         self._calls: dict[str, ProposalInfo] = {}
@@ -266,24 +267,24 @@ class ConsoleCache:
         pending = {item.digest for item in self.open}
         self._calls = {digest: call for digest, call in self._calls.items() if digest in pending or _is_recent(call)}
 
-    def submitted_vote(self, proposal_id: str) -> SubmittedVote | None:
+    def submitted_vote(self, proposal: ProposalInfo) -> SubmittedVote | None:
         """Return the latest vote that was submitted through this console for a proposal, or None."""
-        return self._submitted_votes.get(proposal_id)
+        return self._submitted_votes.get(proposal.digest)
 
     async def submit_vote(
-        self, proposal_id: str, voters: Sequence[str], value: VoteValue, reason: str
+        self, proposal: ProposalInfo, voters: Sequence[str], value: VoteValue, reason: str
     ) -> SubmittedVote:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
-        _remember(self._submitted_votes, proposal_id, vote)
-        tasks = [self.start(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
+        _remember(self._submitted_votes, proposal.digest, vote)
+        tasks = [self.start(self._cast(proposal, voter, vote, reason)) for voter in voters]
         await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
         return vote
 
-    async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
+    async def _cast(self, proposal: ProposalInfo, voter: str, vote: SubmittedVote, reason: str) -> None:
         """Instruct one voter's node once. A later retry could cast a vote that the operator no longer wants."""
         try:
-            proposal = await self._vote_when_known(proposal_id, voter, vote.value, reason)
+            proposal = await self._vote_when_known(proposal, voter, vote.value, reason)
         except ReplicationError as error:
             if error.reason in FORBIDDEN_REASONS:
                 self.forbidden_reason = str(error)
@@ -296,16 +297,16 @@ class ConsoleCache:
             return
         vote.is_signed = True
         if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
-            self.open = tuple(item for item in self.open if item.id != proposal_id)
+            self.open = tuple(item for item in self.open if item.id != proposal.id)
 
-    async def _vote_when_known(self, proposal_id: str, voter: str, value: VoteValue, reason: str) -> ProposalInfo:
+    async def _vote_when_known(self, proposal: ProposalInfo, voter: str, value: VoteValue, reason: str) -> ProposalInfo:
         """Vote, and allow the node a moment to learn of a grant that was proposed just now."""
         deadline = time.monotonic() + VOTE_WAIT_SECONDS
         while time.monotonic() < deadline:
             with contextlib.suppress(NotFoundError):
-                return await self.client.vote(proposal_id, value, reason, node=voter)
+                return await self.client.vote(proposal.id, value, reason, digest=proposal.digest, node=voter)
             await asyncio.sleep(MIN_REFRESH_SECONDS)
-        return await self.client.vote(proposal_id, value, reason, node=voter)
+        return await self.client.vote(proposal.id, value, reason, digest=proposal.digest, node=voter)
 
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""

@@ -230,7 +230,7 @@ class Console:
         missing = [voter for voter in voters if find_vote(proposal, voter) is None]
         if not missing or proposal.decided:
             return ""
-        vote = await self.cache.submit_vote(proposal.id, missing, messages.VoteValue.APPROVE, reason)
+        vote = await self.cache.submit_vote(proposal, missing, messages.VoteValue.APPROVE, reason)
         return vote.problem if len(vote.problems) == len(missing) else ""
 
     def operator_client(self, voters: tuple[str, ...]) -> AbstractAsyncContextManager[AsyncClient]:

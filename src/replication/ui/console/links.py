@@ -64,7 +64,8 @@ class LinkSignIn:
     def user(self, request: Request) -> ConsoleUser | None:
         session = self._console.session_of(request)
         name = self._sessions.session_holder(session)
-        return None if name is None else ConsoleUser(name, csrf_token(session), self._voters, self._may_propose)
+        token = csrf_token(session, self._console.cache.epochs.latest.repaired)
+        return None if name is None else ConsoleUser(name, token, self._voters, self._may_propose)
 
     async def _form(self, request: Request) -> Response:
         """Serve the sign-in form without consuming the link.

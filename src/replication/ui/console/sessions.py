@@ -88,9 +88,13 @@ class SessionStore:
         return None
 
 
-def csrf_token(session: str) -> str:
-    """Return the CSRF token for a session."""
-    return _hash(f"form {session}")
+def csrf_token(session: str, repaired: int = 0) -> str:
+    """Return the CSRF token for a session.
+
+    An operator's forms name proposals by their IDs, which a restore of the only voter reuses. Their token therefore
+    depends on `Epoch.repaired`, so that the restore expires every form but no session.
+    """
+    return _hash(f"form {repaired} {session}")
 
 
 def _hash(secret: str) -> str:

@@ -119,7 +119,7 @@ async def _cast(
     if not ballot.voters:
         return ballot.disabled_reason
     if statement is None:
-        return (await console.cache.submit_vote(call.id, ballot.voters, value, reason)).problem
+        return (await console.cache.submit_vote(call, ballot.voters, value, reason)).problem
     try:
         await console.ask(SubmitStatementRequest(encode(statement)))
     except ReplicationError as error:

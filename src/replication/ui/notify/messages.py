@@ -171,7 +171,8 @@ class Notification:
         proposal: The affected proposal, or None for an event about the whole cluster.
         problem: The cause of a `CLUSTER_UNAVAILABLE` event.
         epochs: The verified epochs, which are used to describe a governance change.
-        missed: The ID of a proposal that was archived before its end was reported. `proposal` is then None.
+        missed: The notifier's name for a proposal whose end it cannot report. `proposal` is then None.
+        is_void: Whether a restore or a clock repair has ended that proposal. Otherwise it is archived.
     """
 
     event: EventType
@@ -179,6 +180,7 @@ class Notification:
     problem: str = ""
     epochs: EpochChain | None = None
     missed: str = ""
+    is_void: bool = False
 
     @property
     def action(self) -> str:
@@ -267,7 +269,8 @@ class NotificationBuilder:
     def _headline(self, notification: Notification, now_ms: int) -> str:
         proposal = notification.proposal
         if notification.missed:
-            return f"Ended and archived: {_name(notification.missed)}"
+            ending = "Ended by a restore or a clock repair" if notification.is_void else "Ended and archived"
+            return f"{ending}: {_name(notification.missed.partition('.')[0])}"
         if proposal is None:
             is_resolved = notification.event is EventType.RESOLVED
             return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
@@ -283,7 +286,12 @@ class NotificationBuilder:
     def _details(self, notification: Notification, membership: Membership | None) -> list[str]:
         proposal = notification.proposal
         if notification.missed:
-            return [f"The notifier missed the decision. On a node's host, run: acp show {_name(notification.missed)}"]
+            return [
+                "Ignore the earlier messages about it, because another proposal may now have its ID."
+                if notification.is_void
+                else "The notifier missed the decision. On a node's host, run: "
+                f"acp show {_name(notification.missed.partition('.')[0])}"
+            ]
         if proposal is None:
             return [f"Cause: {defang(_phrase(notification.problem))}", "For details, run: acp doctor"]
         lines = [

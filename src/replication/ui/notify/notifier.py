@@ -228,10 +228,12 @@ class Notifier:
         async for item in self._client.list_proposals("open"):
             if item.action == PERMIT:  # All remaining items are tool calls.
                 break
-            proposals[item.id] = item
+            proposals[self._subject(item.id)] = item
         unconfirmed = frozenset[str]()
         if membership.executors:  # Without executors, execution is manual and has no deadline.
-            unconfirmed_proposals = {item.id: item async for item in self._client.list_proposals(unconfirmed=True)}
+            unconfirmed_proposals = {
+                self._subject(item.id): item async for item in self._client.list_proposals(unconfirmed=True)
+            }
             unconfirmed = frozenset(unconfirmed_proposals)
             proposals = proposals | unconfirmed_proposals
         for subject in self._tracked() - proposals.keys() - self._call_ids:
@@ -255,27 +257,39 @@ class Notifier:
 
     async def _fetch_calls(self) -> _PolledState:
         membership = await self._client.voters()
-        calls = {item.id: item async for item in self._client.list_proposals("open") if item.action == PERMIT}
+        calls = {
+            self._subject(item.id): item async for item in self._client.list_proposals("open") if item.action == PERMIT
+        }
         known = {} if self._calls is None else self._calls.proposals
         self._call_ids = (self._call_ids & self._tracked()) | calls.keys() | known.keys()
         for subject in (self._call_ids & self._tracked()) - calls.keys():
-            is_final = subject in known and known[subject].decided
+            is_final = subject in known and known[subject].decided and subject == self._subject(known[subject].id)
             if (call := known[subject] if is_final else await self._fetch_tracked(subject)) is not None:
                 calls[subject] = call
         return _PolledState(calls, frozenset(), membership)
 
+    def _subject(self, proposal_id: str) -> str:
+        """Return the name under which a proposal is tracked, such as `prop-0007`, or `prop-0007.3` after a restore.
+
+        A restore of the only voter reuses proposal IDs, so the name includes the epoch of the latest repair.
+        """
+        return f"{proposal_id}.{self._client.epoch_chain().latest.repaired}".removesuffix(".0")
+
     async def _fetch_tracked(self, subject: str) -> ProposalInfo | None:
-        """Return a tracked proposal, or None if the node does not have it, as after an archive."""
+        """Return a tracked proposal, or None if the node does not have it, as after an archive or a restore."""
+        proposal_id = subject.partition(".")[0]
         try:
-            return await self._client.get_proposal(subject)
+            proposal = await self._client.get_proposal(proposal_id)
+            if subject == self._subject(proposal_id):
+                return proposal
         except NotFoundError as error:
-            if error.reason != "ARCHIVED":  # The state file is from another cluster, or the node is behind.
-                for service in self._services:
+            if error.reason != "ARCHIVED" and subject == self._subject(proposal_id):
+                for service in self._services:  # The state file is from another cluster, or the node is behind.
                     service.sent.pop(subject, None)
-            if subject not in self._missed:
-                logger.warning("cannot report how %s ended: %s", subject, error)
-            self._missed = (self._missed | {subject}) & self._tracked()
-            return None
+        if subject not in self._missed:
+            logger.warning("cannot report how %s ended, because the audit log may no longer have it", proposal_id)
+        self._missed = (self._missed | {subject}) & self._tracked()
+        return None
 
     def _tracked(self) -> set[str]:
         """Return the IDs of the proposals about which a destination was notified and may need further notifications."""
@@ -325,7 +339,8 @@ class Notifier:
         for subject in self._missed & service.sent.keys():
             is_wanted = service.is_pager or EventType.DECIDED in self._builder.settings.events
             if is_wanted and EventType(service.sent[subject][-1]).severity != "success":
-                notifications.append(Notification(EventType.DECIDED, missed=subject))
+                is_void = subject != self._subject(subject.partition(".")[0])
+                notifications.append(Notification(EventType.DECIDED, missed=subject, is_void=is_void))
             else:
                 del service.sent[subject]
         return notifications + self._due_in(self._snapshot, service)
@@ -340,6 +355,8 @@ class Notifier:
         notifications = []
         now_ms = host_time_ms()
         for subject, proposal in snapshot.proposals.items():
+            if subject != self._subject(proposal.id):  # The poll is from before a restore.
+                continue
             event = self._builder.next_event(
                 proposal, subject in snapshot.unconfirmed, service.sent.get(subject, ()), now_ms
             )
@@ -352,15 +369,15 @@ class Notifier:
     async def _send(self, service: NotificationService, notifications: list[Notification]) -> bool:
         """Send notifications as one message, save them in the state file, and return whether delivery succeeded."""
         severity = max((notification.event for notification in notifications), key=list(EventType).index).severity
+        subjects = [
+            (item.missed or CLUSTER) if item.proposal is None else self._subject(item.proposal.id)
+            for item in notifications
+        ]
         detailed = [
             await self._with_details(notification) for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ] + notifications[MAX_NOTIFICATIONS_PER_MESSAGE:]
         membership = next((snapshot.membership for snapshot in (self._snapshot, self._calls) if snapshot), None)
         title, text = self._builder.message(detailed, membership, host_time_ms())
-        subjects = [
-            (notification.missed or CLUSTER) if notification.proposal is None else notification.proposal.id
-            for notification in notifications
-        ]
         if severity == "success" and not service.is_pager:
             severity = "info"  # Chat services would show a rejection with a green check mark.
         try:
@@ -383,7 +400,8 @@ class Notifier:
         if notification.proposal is not None:
             with suppress(ReplicationError):
                 proposal = await self._client.get_proposal(notification.proposal.id)
-                if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
+                # Otherwise the next poll reports the decision, or the restore that has reused the ID.
+                if (proposal.digest, proposal.decided) == (notification.proposal.digest, notification.proposal.decided):
                     if proposal.action != GOVERNANCE:
                         return Notification(notification.event, proposal)
                     await self._client.epoch()

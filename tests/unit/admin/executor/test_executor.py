@@ -29,7 +29,7 @@ from replication.api.messages import ExecutionOutcome
 from replication.enforcer.gate import sync
 from replication.enforcer.gate.sources import node_sources
 from replication.enforcer.gate.sync import Progress, StatusListSync
-from replication.errors import ConflictError, StorageError, UnavailableError, UnknownNodeError
+from replication.errors import ConflictError, NotFoundError, StorageError, UnavailableError, UnknownNodeError
 from replication.protocol.schema.epochs import Remove
 from replication.verify import verify_certificate
 
@@ -294,6 +294,22 @@ def test_executor_delivers_pending_receipt_after_restart(setup: ExecutorSetup) -
     setup.run_rounds(2)
     assert setup.executed == ["terminate agent-7"]
     assert (setup.nodes.status(proposal), setup.journal.undelivered()) == ("executed", [])
+
+
+def test_executor_with_receipt_for_unknown_proposal_retries_only_while_the_action_is_pending(
+    setup: ExecutorSetup,
+) -> None:
+    def unknown(_receipt: object) -> None:
+        raise NotFoundError("not in the audit log", reason="UNKNOWN_PROPOSAL")
+
+    setup.nodes.decide("terminate agent-7")
+    lost = "ab" * 32
+    setup.journal.start_attempt(lost)
+    setup.journal.finish_attempt(lost, ExecutionOutcome.SUCCEEDED, "", 1)
+    for voter in VOTERS:
+        setup.nodes.overrides[voter, "report"] = unknown
+    setup.run_rounds(2)
+    assert [digest == lost for digest, _ in setup.journal.undelivered()] == [False]
 
 
 def test_rejected_receipt_does_not_make_executor_repeat_action(setup: ExecutorSetup) -> None:

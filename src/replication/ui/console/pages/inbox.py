@@ -43,6 +43,7 @@ async def _vote(console: Console, request: Request) -> Response:
         item if item.action == PERMIT else await console.find_proposal(item.id)  # A vote needs the evidence.
         for item in await _find_calls(console, form.get("calls", "").split())
     ]
+    await console.read_form(request)  # The node's response may have revealed a restore, which expires the form.
     results = await vote_on_calls(console, console.require_user(request), calls, form)
     return await _page(console, request, results, form.get("following", ""))
 

@@ -53,7 +53,7 @@ async def _page(console: Console, request: Request) -> Response:
         earlier, calls = await asyncio.gather(
             _earlier_decisions(console, proposal), recent_calls(console, proposal.target, RECENT_CALLS, CONTEXT_SECONDS)
         )
-    submitted = cache.submitted_vote(proposal.id)
+    submitted = cache.submitted_vote(proposal)
     return console.render(
         request,
         "proposal.html",
@@ -83,12 +83,13 @@ async def _vote(console: Console, request: Request) -> Response:
     is_grant = form.get("vote") == "grant"
     value, reason = read_vote(form | {"vote": "approve"} if is_grant else form)
     proposal = await console.find_proposal(request.path_params["name"])
+    await console.read_form(request)  # The node's response may have revealed a restore, which expires the form.
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:
         # The grants come first, because a decided call offers none, and the user could not try again.
         for grant in chosen_grants(proposal, form, host_time_ms()) if is_grant else ():
             await _approve_grant(console, grant, user.voters, reason)
-        await console.cache.submit_vote(proposal.id, ballot.voters, value, reason)
+        await console.cache.submit_vote(proposal, ballot.voters, value, reason)
     elif not _is_repeated(console, user.voters, proposal, value):
         raise HTTPException(409, ballot.disabled_reason)
     return console.after_vote(form, proposal.id)
@@ -105,7 +106,7 @@ async def _approve_grant(console: Console, grant: Grant, voters: tuple[str, ...]
 
 def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalInfo, value: VoteValue) -> bool:
     """Return whether the same vote was already submitted, because a browser may send a form twice."""
-    submitted = console.cache.submitted_vote(proposal.id)
+    submitted = console.cache.submitted_vote(proposal)
     if submitted is not None and not submitted.problem:
         return submitted.value == value
     return {vote.value for vote in proposal.votes if vote.voter_id in voters} == {value}

@@ -60,6 +60,9 @@ const placeOf = (button) => `${Math.round(button.getBoundingClientRect().x)} ${M
 
 function show(fresh, isLive) {
   if (document.querySelector("form[aria-busy]")) return;
+  // A restore of the only voter reuses proposal IDs, so an update could put another call behind an open dialog.
+  const repaired = (page) => page.querySelector("main").dataset.repaired;
+  if (fresh && repaired(fresh) !== repaired(document)) return location.replace(location.pathname + location.search);
   const buttons = () => [...document.querySelectorAll("form .buttons")];
   const places = new Map(buttons().map((group) => [group, placeOf(group)]));
   document.getElementById("lost").hidden = isLive;
