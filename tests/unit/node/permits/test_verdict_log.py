@@ -121,6 +121,15 @@ def test_verdict_log_after_crash_between_flush_and_truncation_has_each_verdict_o
     assert proven(tmp_path / "log", builder) == verdicts
 
 
+def test_log_used_after_its_close_is_not_marked_as_damaged(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "log")
+    write(log, 2)
+    log.close()
+    with pytest.raises(StorageError):
+        _ = log.used_bytes
+    assert not verdict_log.damage_note(tmp_path / "log").exists()
+
+
 def commit(log: VerdictLog, builder: LedgerBuilder) -> None:
     log.seal()
     while log.unrecorded:

@@ -791,7 +791,8 @@ def guarded(path: Path, *, is_query: bool = False) -> Iterator[None]:
             yield
     except (sqlite3.Error, OSError, *_RECORD_ERRORS, ValueError, LookupError, TypeError, struct.error) as error:
         is_stored = isinstance(error, _RECORD_ERRORS) or sqlite_code(error) in _FORMAT_CODES
-        if (is_stored or not is_query) and is_damage(error, path):
+        # A stopping node still answers queries after it has closed the log, for which SQLite raises ProgrammingError.
+        if (is_stored or not is_query) and not isinstance(error, sqlite3.ProgrammingError) and is_damage(error, path):
             # The text of another error can quote the arguments of a tool call.
             problem = str(error) if sqlite_code(error) else "the content is malformed"
             with guarded(path):
