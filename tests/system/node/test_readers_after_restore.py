@@ -16,13 +16,15 @@ from tests.support.ui.served_console import served_console
 from tests.support.ui.webhooks import webhook
 from tests.system.node.test_growth import AGENT, RULES, Team
 
-from agent_consensus import PermitPendingError, PermitUnavailableError
+from agent_consensus.errors import PermitPendingError, PermitUnavailableError
 from agent_consensus.pending import PendingCall
 from replication._util.files import write_private
-from replication._util.times import moment
 from replication.api.client import Client, ClientConfig
 from replication.errors import NotFoundError
 from replication.node.setup.directory import NodeDirectory
+from replication.node.storage.archives import archive_name, list_archives
+from replication.protocol.schema.records import AuditEventType
+from replication.ui.html import moment
 
 pytestmark = pytest.mark.cluster
 
@@ -65,8 +67,9 @@ def listed(team: Team, conversation: str) -> list[PendingCall]:
 
 def restore(team: Team, *backup: Path) -> None:
     cluster = team.cluster
-    options = "--node-dir", cluster.root / "node-1", "--gate", cluster.root / "sidecar"
-    cluster.run("node", "restore", *backup, *options, "--passphrase-file", cluster.root / "passphrase", "--yes")
+    output = "--output", cluster.root / f"after-{len(backup)}.backup"
+    options = "--node-dir", cluster.root / "node-1", "--gate", cluster.root / "sidecar/gate"
+    cluster.run("node", "restore", *backup, *options, "--passphrase-file", cluster.root / "passphrase", *output)
     cluster.start_node("node-1")
     cluster.wait_until_ready("node-1")
 
@@ -89,12 +92,12 @@ def wait_for_readers(team: Team, client: Client, first: int) -> None:
 def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_history(team: Team, tmp_path: Path) -> None:
     cluster = team.cluster
     node = tmp_path / "node-1"
+    notified = tmp_path / "notifier/notify.state"
+    passphrase = "--passphrase-file", tmp_path / "passphrase"
     config = ClientConfig.from_directory(cluster.client("admin", "operator"))
     config = replace(config, sockets={"node-1": NodeDirectory(node).socket})
     with Client(config) as client, served_console(config, "node-1") as console, ThreadPoolExecutor() as pool:
-        cluster.run(
-            "node", "backup", tmp_path / "backup", "--node-dir", node, "--passphrase-file", tmp_path / "passphrase"
-        )
+        cluster.run("node", "backup", tmp_path / "backup", "--node-dir", node, *passphrase)
         saved = client.audit_head().audit_size
 
         # The history that the disk takes with it.
@@ -104,13 +107,12 @@ def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_histor
         operator = console.visitor()
         form = {"key": operator.key(f"/proposals/{shown.id}"), "vote": "approve", "reason": "checked"}
         assert operator.request(f"/proposals/{voted.id}", form | {"vote": "reject"}).status == 303
-        approved, pending = order(team, 601), order(team, 602)
+        approved, _ = order(team, 601), order(team, 602)
         wait_for(lambda: team.phone.approve(approved.proposal_id), "the call's page")
         waiting = pool.submit(team.permits.permit, AGENT, "order", {"total": 603}, conversation="603", wait=SECONDS)
         wait_for(lambda: [call for call in team.permits.pending(AGENT, "603") if call.proposal_id], "the waiting call")
         team.permits.pending(AGENT, "601", wait=SECONDS)
-        joining = cluster.join("node", "node-2")["proposal_id"]
-        wait_for(lambda: joining in str(team.chat.received), "the notifications")
+        wait_for(lambda: f'"{shown.id}"' in notified.read_text(), "the notification")
         wait_for_readers(team, client, saved)
         cluster.stop("node-1")
         shutil.rmtree(node)
@@ -130,10 +132,8 @@ def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_histor
         waiting.result()
 
         # Other proposals take the lost IDs. No earlier form, prompt or vote applies to them.
-        while (newest := client.propose("terminate", f"new-{client.summary().total_proposals}")).id < joining:
-            pass
-        reused = client.get_proposal(shown.id)
-        assert reused.target.startswith("new-")
+        newest = [client.propose("terminate", f"new-{number}") for number in range(4)][-1]
+        assert {client.get_proposal(lost.id).target[:4] for lost in (voted, shown)} == {"new-"}
         assert operator.request(f"/proposals/{shown.id}", form).status == 403
         assert operator.request("/", form | {"calls": shown.id}).status == 403
         with pytest.raises(NotFoundError):
@@ -142,29 +142,32 @@ def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_histor
         form["key"] = operator.key(f"/proposals/{voted.id}")
         assert operator.request(f"/proposals/{voted.id}", form).status == 303
         wait_for(lambda: client.get_proposal(voted.id).status == "executed", "the executor")
-        wait_for(lambda: f"clock repair: {pending.proposal_id}" in str(team.chat.received), "the end of a lost call")
-        wait_for(lambda: newest.target in str(team.chat.received), "the notification about a reused ID")
-        joined = cluster.json(
-            "join", cluster.tokens["node-2"], "--dir", tmp_path / "node-2", *cluster.node_options("node-2")
-        )
-        assert client.get_proposal(joined["proposal_id"]).target == "node-2"
+        wait_for(lambda: "Ended by a restore" in str(team.chat.received), "the end of the lost proposals")
+        wait_for(lambda: f'"{shown.id}.' in notified.read_text(), "the notification about a reused ID")
 
-        # A snapshot that loses fewer entries than its repair adds.
-        cluster.stop("node-1")
-        shutil.copytree(node / "data", tmp_path / "snapshot")
-        cluster.start_node("node-1")
+        # An old database that loses fewer entries than its repair adds, beside newer archives and verdicts.
         saved = client.audit_head().audit_size
+        cluster.stop("node-1")
+        shutil.copy(NodeDirectory(node).ledger, tmp_path / "snapshot")
+        cluster.start_node("node-1")
+        wait_for(lambda: client.audit_entries(saved, event_type=AuditEventType.VERDICTS).items, "the verdicts' root")
         client.vote(newest.id, "reject", "no")
         order(team, 604)
         wait_for_readers(team, client, saved)
         cluster.stop("node-1")
-        shutil.rmtree(node / "data")
-        (tmp_path / "snapshot").rename(node / "data")
+        (tmp_path / "snapshot").replace(NodeDirectory(node).ledger)
+        kept, lost = (node / "archives" / archive_name("node-1", *span) for span in ((0, 3), (4, 9999)))
+        kept.touch()
+        lost.touch()
         restore(team)
-        team.chat.received.clear()
+        assert [archive.path for archive in list_archives(kept.parent)] == [kept]
+        assert len(list(kept.parent.glob(f"{lost.name}.lost-*"))) == 1
+        wait_for(lambda: client.audit_entries(saved, event_type=AuditEventType.VERDICTS).items, "the root again")
+        cluster.run("permits", "--dir", tmp_path / "operator")
         call = order(team, 604)
         assert is_new(call)
-        wait_for(lambda: f"/proposals/{call.proposal_id}" in str(team.chat.received), "the notification")
+        subject = f"{call.proposal_id}.{client.epoch().repaired}"
+        wait_for(lambda: subject in notified.read_text(), "the notification")
         wait_for(lambda: team.phone.approve(call.proposal_id), "the call's page")
         team.permits.permit(AGENT, "order", {"total": 604}, conversation="604")
         wait_for_readers(team, client, saved)

@@ -19,7 +19,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
@@ -29,6 +29,7 @@ from msgspec import Raw
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
+from replication._util.errors import ConfigError
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.times import host_time_ms
 from replication.admin.errors import BackupError
@@ -37,7 +38,10 @@ from replication.admin.hosts.recovery import RecoverySource, merge_epochs, read_
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.errors import StorageError
-from replication.node.setup.config import read_identity
+from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
+from replication.node.permits.verdicts.verdict_log import forget_roots
+from replication.node.setup.config import read_config, read_identity
+from replication.node.storage.archives import DEFAULT_DIRECTORY, list_archives
 from replication.node.storage.database import Store, Write
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
@@ -119,8 +123,22 @@ class OnlyVoter:
             seen = self._hold(store, holds)
             safety = SafetyState(store.state.epoch.number, store.state.incarnations.get(self.name, ""))
             store.write(Write(hard_state={"signed": encode(safety)}))
+            self._forget_lost_blocks(store.state.epoch.repaired)
             items = store.state.status_list.items()
             return Repair(seen, holds, [item for item in items if isinstance(item, PendingAction)])
+
+    def _forget_lost_blocks(self, repaired: int) -> None:
+        """Correct the node's other files, which may have outlived its database and still refer to the lost blocks."""
+        node_dir = self.draft.node_dir
+        archives = node_dir.path / DEFAULT_DIRECTORY
+        with suppress(ConfigError):  # The settings file may be restored later.
+            archives = node_dir.archives(read_config(self.draft.locate(node_dir.config)))
+        for archive in list_archives(archives):
+            if archive.voter == self.name and archive.last > self.log.header.height:  # No reader lists the new name.
+                archive.path.rename(f"{archive.path}.lost-{repaired}")
+        if (verdicts := node_dir.data / LOG_FILE).exists():
+            with suppress(StorageError):  # The node replaces a damaged verdict log.
+                forget_roots(verdicts, self.log.header.size)
 
     def _missing_holds(self, store: Store) -> list[Hold]:
         """Return the holds of any source that the log has never decided, and those on all agents.

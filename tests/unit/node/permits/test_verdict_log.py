@@ -130,6 +130,19 @@ def test_log_used_after_its_close_is_not_marked_as_damaged(tmp_path: Path) -> No
     assert not verdict_log.damage_note(tmp_path / "log").exists()
 
 
+def test_forget_roots_commits_again_only_the_roots_that_a_restore_has_lost(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    write(log, 2)
+    commit(log, builder)
+    size = builder.store.state.size
+    lost = write(log, 3)
+    commit(log, builder)
+    log.close()
+    verdict_log.forget_roots(tmp_path / "log", size)
+    assert [segment.first for segment in VerdictLog(tmp_path / "log").unrecorded] == [lost[0].number]
+
+
 def commit(log: VerdictLog, builder: LedgerBuilder) -> None:
     log.seal()
     while log.unrecorded:

@@ -774,6 +774,12 @@ def _reject_unnoticed_damage(path: Path, tail: Path) -> None:
         raise ValueError("the file is empty")
 
 
+def forget_roots(path: Path, size: int) -> None:
+    """Have a stopped node commit its Merkle roots again, if a restore has cut its audit log to `size` entries."""
+    with guarded(path), closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE segments SET entry = NULL WHERE entry >= ?", (size,))
+
+
 def damage_note(path: Path) -> Path:
     """Return the file whose existence says that the verdict log at `path` must be replaced. It names the damage."""
     return path.with_name(f"{path.name}.damaged")
