@@ -175,7 +175,8 @@ class Notification:
         warnings: The subject's current warnings, by kind.
         reported: The messages of the subject's warnings in the previous notification, by kind.
         epochs: The verified epochs, which are used to describe a governance change.
-        missed: The ID of a proposal that was archived before its end was reported. `proposal` is then None.
+        missed: The notifier's name for a proposal whose end it cannot report. `proposal` is then None.
+        is_void: Whether a restore or a clock repair has ended that proposal. Otherwise it is archived.
     """
 
     event: EventType
@@ -185,6 +186,7 @@ class Notification:
     subject: str = ""
     warnings: Mapping[str, DoctorFinding] = field(default_factory=dict)
     reported: Mapping[str, str] = field(default_factory=dict)
+    is_void: bool = False
 
     @property
     def action(self) -> str:
@@ -276,7 +278,8 @@ class NotificationBuilder:
     def _headline(self, notification: Notification, now_ms: int) -> str:
         proposal = notification.proposal
         if notification.missed:
-            return f"Ended and archived: {_name(notification.missed)}"
+            ending = "Ended by a restore or a clock repair" if notification.is_void else "Ended and archived"
+            return f"{ending}: {_name(notification.missed.partition('.')[0])}"
         if proposal is None:
             return cut(_describe_warnings(notification)[0], 2 * MAX_HEADLINE_CHARS)
         subject = _subject(proposal, notification.epochs)
@@ -291,7 +294,12 @@ class NotificationBuilder:
     def _details(self, notification: Notification, membership: Membership | None) -> list[str]:
         proposal = notification.proposal
         if notification.missed:
-            return [f"The notifier missed the decision. On a node's host, run: acp show {_name(notification.missed)}"]
+            return [
+                "Ignore the earlier messages about it, because another proposal may now have its ID."
+                if notification.is_void
+                else "The notifier missed the decision. On a node's host, run: "
+                f"acp show {_name(notification.missed.partition('.')[0])}"
+            ]
         if proposal is None:
             return [
                 *_describe_warnings(notification)[: 2 * MAX_NOTIFICATIONS_PER_MESSAGE],

@@ -774,6 +774,12 @@ def _reject_unnoticed_damage(path: Path, tail: Path) -> None:
         raise ValueError("the file is empty")
 
 
+def forget_roots(path: Path, size: int) -> None:
+    """Have a stopped node commit its Merkle roots again, if a restore has cut its audit log to `size` entries."""
+    with guarded(path), closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE segments SET entry = NULL WHERE entry >= ?", (size,))
+
+
 def damage_note(path: Path) -> Path:
     """Return the file whose existence says that the verdict log at `path` must be replaced. It names the damage."""
     return path.with_name(f"{path.name}.damaged")
@@ -791,7 +797,8 @@ def guarded(path: Path, *, is_query: bool = False) -> Iterator[None]:
             yield
     except (sqlite3.Error, OSError, *_RECORD_ERRORS, ValueError, LookupError, TypeError, struct.error) as error:
         is_stored = isinstance(error, _RECORD_ERRORS) or sqlite_code(error) in _FORMAT_CODES
-        if (is_stored or not is_query) and is_damage(error, path):
+        # A stopping node still answers queries after it has closed the log, for which SQLite raises ProgrammingError.
+        if (is_stored or not is_query) and not isinstance(error, sqlite3.ProgrammingError) and is_damage(error, path):
             # The text of another error can quote the arguments of a tool call.
             problem = str(error) if sqlite_code(error) else "the content is malformed"
             with guarded(path):
