@@ -10,8 +10,8 @@
 * audit log, false accusation: The independent verifier accepts the whole audit log, and only Byzantine voters are
   recorded as faulty (A2, A3, A6, A8).
 
-`late_votes` has the invariants of late votes, `rollbacks` checks that no gate reports a rollback, and `Host` checks that
-a policy's answer is final. `World` checks progress (A7) after it has healed a quorum.
+`late_votes` has the invariants of late votes, `rollbacks` checks that no gate reports a rollback, and `Host` checks
+that a policy's answer is final. `World` checks progress (A7) after it has healed a quorum.
 """
 
 from __future__ import annotations

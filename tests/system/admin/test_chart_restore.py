@@ -25,7 +25,7 @@ class Pod:
         self.node_dir = cluster.node_dir("node-1")
         self.backups = root / "backups"
         script = (CHART / "files/restore.sh").read_text(encoding="utf-8")
-        self._script = script.replace("/backups", str(self.backups)).replace("/dev/shm", str(root))  # noqa: S108
+        self._script = script.replace("/backups", str(self.backups)).replace("/dev/shm", str(root))
         passphrase = root / "passphrase"
         passphrase.touch(0o600)
         passphrase.write_text(PASSPHRASE)

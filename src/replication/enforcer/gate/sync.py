@@ -195,9 +195,7 @@ class StatusListSync:
         self.known.learn(epochs)
         if self._admits(report, raw, progress.source):
             items = await self._fetch_list(progress, report.root)
-            if self._admits(
-                report, raw, progress.source
-            ):  # Another source may have delivered a newer version meanwhile.
+            if self._admits(report, raw, progress.source):  # Another source may have been faster meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
         cache = progress.source.cache or self._directory
         if self.report is not None and cache is not None and cache.is_rolled_back(self.report):
