@@ -33,7 +33,7 @@ from replication.node.storage.checkpoints import next_checkpoint
 from replication.node.storage.database import merkle_path
 from replication.node.storage.state_transfer import Installer, state_lines
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.schema.epochs import Add, Replace
+from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.schema.records import Prepare, QuorumCertificate, Signed, VerdictRoot
 from replication.protocol.verify.copies import LogCopy
 from replication.protocol.verify.export import Export
@@ -146,6 +146,30 @@ def test_forgery_of_a_verdict_root_is_refused_in_a_permit_audit(tmp_path: Path) 
     verify([audit], directory=directory_of(fork, tmp_path))
     with pytest.raises(VerificationError):
         verify([audit], directory=directory_of(genuine, tmp_path))
+
+
+def test_forgery_of_a_checkpoint_is_refused_in_a_permit_audit(tmp_path: Path) -> None:
+    genuine, fork = grown(), founded()
+    fork.block()
+    fork.change(prepare(fork.store))
+    audit = saved(
+        tmp_path / "audit.json", encode(PermitAudit(fork.now_ms, (), (), (), (), next_checkpoint(fork.store)))
+    )
+    verify([audit], directory=directory_of(fork, tmp_path))
+    with pytest.raises(VerificationError):
+        verify([audit], directory=directory_of(genuine, tmp_path))
+
+
+def test_forgery_is_still_refused_after_the_first_voter_was_removed() -> None:
+    genuine = grown()
+    genuine.change(Remove("m1"))
+    genuine.block()
+    known = known_epochs(genuine)
+    assert known.latest.max_faulty == 0
+    with pytest.raises(VerificationError):
+        verify_certificate(forged().certificate(1), genuine.genesis, known)
+    verify_export(genuine.export(), genuine.genesis, known)
+    assert verify_certificate(genuine.certificate(1), genuine.genesis, known).authorizes
 
 
 def test_forgery_that_verified_before_the_growth_was_known_is_refused_afterward() -> None:

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
+from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs, real_key
 from tests.support.protocol.status_lists import build_status_list_files, write_status_list
 
 from replication._util import files as private_files
 from replication._util.codec import decode
 from replication._util.files import write_private
-from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
@@ -240,6 +240,21 @@ def test_restore_from_bad_sources_changes_nothing(
         before = site.files()
         assert site.restore(site.backup, *options)[0] == code
         assert site.files() == before
+
+
+def test_restore_of_a_later_voter_refuses_a_log_that_the_first_key_signed_alone(site: Site) -> None:
+    site.keys |= {name: real_key(name) for name in ("x2", "x3")}
+    with site.running() as ledger:
+        ledger.block()
+        for name in "x1", "x2", "x3":
+            ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter(name)))
+            ledger.block(ledger.rejoin(name))
+        (site.node_dir.path / EPOCHS_FILE).write_bytes(known_epochs(ledger).text)
+    back_up(site.node_dir.path, genuine := site.root / "genuine.backup", None)
+    configure(site.node_dir.path, id="x1")
+    site.lose("data")
+    assert main(["node", "restore", str(site.backup), "--node-dir", str(site.node_dir.path)]) == ExitCode.OPERATOR
+    assert main(["node", "restore", str(genuine), "--node-dir", str(site.node_dir.path)]) == ExitCode.OK
 
 
 def test_restore_of_a_running_node_is_refused(site: Site) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.protocol.approvers import Phone, enrolled
-from tests.support.protocol.ledger_builder import NONCE, START_MS, LedgerBuilder, certify, real_key
+from tests.support.protocol.ledger_builder import NONCE, START_MS, LedgerBuilder, certify, grow, known_epochs, real_key
 from tests.support.protocol.status_lists import build_status_list_files, latest_pin, write_status_list
 
 from replication._util.codec import encode
@@ -35,7 +35,7 @@ from replication.protocol.schema.status_list import StatusList
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
-from replication.verify import verify_export
+from replication.verify import EpochChain, verify_export
 
 CA_CERTIFICATE = create_ca("test")[0].decode()
 RULES = ClusterRules(default_window_ms=0)
@@ -95,7 +95,7 @@ def recover(*arguments: str, output: str = "out") -> int:
 
 
 def successor_of(old: LedgerBuilder) -> LedgerBuilder:
-    prepared = prepare_recovery([Path(backup(old))], old.genesis, Path(f"after-{old.genesis.cluster}"))
+    prepared = prepare_recovery([Path(backup(old))], EpochChain(old.genesis), Path(f"after-{old.genesis.cluster}"))
     return ledger(predecessor=prepared.recovery.predecessor, rules=prepared.recovery.rules)
 
 
@@ -149,7 +149,7 @@ def test_recover_from_a_directory_skips_no_source(write: Callable[[LedgerBuilder
     Path("rescued/host").mkdir(parents=True)
     status_list(ledger("a"), "rescued/gate")
     write(ledger("a", "b"), name)
-    prepared = prepare_recovery([Path("rescued")], genesis_with(), Path("out"))
+    prepared = prepare_recovery([Path("rescued")], EpochChain(genesis_with()), Path("out"))
     assert [hold.target for hold in prepared.recovery.predecessor.holds] == ["a", "b"]
 
 
@@ -258,3 +258,21 @@ def test_successor_with_twenty_thousand_holds_can_be_founded_and_backed_up() -> 
     restored = restore(Path("backup"), Path("restored"), lambda: "a long passphrase")
     with closing(Store.open(Path("restored/data/ledger.db"), restored.genesis)) as store:
         assert store.state.blocking_hold("agent-19999") is not None
+
+
+@pytest.mark.parametrize("witness", ["status list", "epochs beside the genesis file"])
+def test_recover_refuses_a_log_that_the_first_key_signed_alone(witness: str) -> None:
+    document = genesis_with().document
+    genesis = parse_genesis(build_genesis(replace(document, voters=document.voters[:1])))
+    genuine, fork = (LedgerBuilder(genesis=genesis, key=real_key) for _ in range(2))
+    for _ in range(5):
+        genuine.block()
+    grow(genuine)
+    fork.decide("terminate", "payroll")
+    Path("genesis.json").write_bytes(genuine.genesis.raw)
+    assert recover(backup(fork), output="unsuspecting") == ExitCode.OK
+    if witness != "status list":
+        Path("epochs.json").write_bytes(known_epochs(genuine).text)
+    sources = [status_list(genuine)] if witness == "status list" else []
+    assert recover(backup(fork), *sources) == ExitCode.OPERATOR
+    assert recover(backup(fork), backup(genuine, "genuine"), *sources) == ExitCode.OK

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.admin.chart import CHART
+from tests.support.environment import require_programs
 from tests.support.real_cluster import Cluster, provisioned_cluster, run_acp, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.slow]
@@ -22,6 +23,7 @@ class Pod:
     """The init container of `node-1`, which has a backup of the node from the time of its creation."""
 
     def __init__(self, cluster: Cluster, root: Path) -> None:
+        require_programs("cat", "find", "mktemp", "mv", "rm", "sed", "sort", "tail")
         self.node_dir = cluster.node_dir("node-1")
         self.backups = root / "backups"
         script = (CHART / "files/restore.sh").read_text(encoding="utf-8")
@@ -41,7 +43,7 @@ class Pod:
 
     def run(self, *arguments: object, is_killed: bool = False) -> subprocess.CompletedProcess[str]:
         """Run the script. If `is_killed`, it dies as soon as `acp` has finished."""
-        acp = f'acp() {{ {shlex.quote(sys.executable)} -m replication "$@"{"; kill -KILL $$" * is_killed}; }}'
+        acp = f'acp() {{ {shlex.quote(sys.executable)} -m replication.cli "$@"{"; kill -KILL $$" * is_killed}; }}'
         command = ["sh", "-c", f"{acp}\n{self._script}", "restore.sh", *map(str, arguments)]
         environment = os.environ | {"ACP_NODE_DIR": str(self.node_dir)}
         return subprocess.run(command, input=PASSPHRASE, env=environment, capture_output=True, text=True, check=False)

@@ -7,11 +7,10 @@
 set -eu
 # On a new volume, the waiting join has put other keys into the node directory, so the restore goes beside it.
 restored=$ACP_NODE_DIR.restored
-# A restore writes this file last, and publishes none of the blocks that it has signed before that.
-database=$restored/data/ledger.db
 
 if [ "${1:-}" = --finish ]; then
-    if [ -e "$database" ] && [ ! -e "$ACP_NODE_DIR/config.toml" ]; then
+    # A restore writes the database last.
+    if [ -e "$restored/data/ledger.db" ] && [ ! -e "$ACP_NODE_DIR/config.toml" ]; then
         rm -rf "$ACP_NODE_DIR"
         mv "$restored" "$ACP_NODE_DIR"
     fi
@@ -19,17 +18,12 @@ if [ "${1:-}" = --finish ]; then
 fi
 
 umask 077
-# An earlier run can outlive an interrupted `kubectl exec`.
-exec 9>"$restored.lock"
-flock 9
-
 if [ -e "$ACP_NODE_DIR/config.toml" ]; then
     # The volume comes from a snapshot. It has the keys, so a backup of only the audit log will do.
     target=$ACP_NODE_DIR pattern='*Z*.backup'
 else
+    # The files of an earlier run stay. The only voter must continue what it has signed, or it would sign two histories.
     target=$restored pattern='*Z.backup'
-    # The only voter must continue a database that an earlier run has signed, or it would sign a second history.
-    [ -e "$database" ] || rm -rf "$restored"
 fi
 case ${1:--} in
 -*)

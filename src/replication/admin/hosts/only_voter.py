@@ -34,7 +34,13 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication._util.times import host_time_ms
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backups import Draft, require_no_database
-from replication.admin.hosts.recovery import RecoverySource, merge_epochs, read_status_list, read_store
+from replication.admin.hosts.recovery import (
+    RecoverySource,
+    merge_epochs,
+    read_status_list,
+    read_store,
+    require_proven_log,
+)
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import Decision
@@ -269,11 +275,13 @@ def examine(draft: Draft, gates: Sequence[Path]) -> OnlyVoter | None:
     epochs_directory = draft.locate(node_dir.path / EPOCHS_FILE).parent
     had_peers = epochs_directory != node_dir.path and load_epochs(epochs_directory, draft.genesis).latest.n > 1
     if log.epochs.latest.n > 1 or log.epochs.latest.key(name) != key.public_key or had_peers:
+        known = merge_epochs(logs, [node_dir.path, epochs_directory], draft.genesis)
+        require_proven_log(log.header, known, "Use a newer backup, or start the node without a database.")
         return None
     sources = [*logs, *(read_status_list(gate, draft.genesis) for gate in gates)]
     known = merge_epochs(sources, [node_dir.path, epochs_directory], draft.genesis)
     if len(known.proofs) > len(log.epochs.proofs):
-        peers = " If the other voters are running, start this node without a database, or replace it."
+        peers = " If the other voters are running, replace this voter, or start it without a database."
         raise BackupError(
             f"The audit log of this copy ends in epoch {log.epochs.latest.number}, but a source proves that epoch "
             f"{known.latest.number} has begun, so a restore would fork the cluster. Nothing was changed. Use a newer "

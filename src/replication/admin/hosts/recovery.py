@@ -24,7 +24,7 @@ from replication._util.limits import MAX_GENESIS_BYTES
 from replication.admin.errors import RecoveryError
 from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
 from replication.enforcer.gate.cache import StatusListCache
-from replication.errors import ReplicationError
+from replication.errors import ReplicationError, VerificationError
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.database import Store, genesis_header
 from replication.node.storage.proofs import epoch_proofs, export_lines
@@ -109,7 +109,7 @@ def claimed_genesis(paths: Sequence[Path]) -> tuple[Path, Genesis]:
 
 
 def prepare_recovery(
-    paths: Sequence[Path], genesis: Genesis, output: Path, *, rules: ClusterRules | None = None, pin: str = ""
+    paths: Sequence[Path], known: EpochChain, output: Path, *, rules: ClusterRules | None = None, pin: str = ""
 ) -> PreparedRecovery:
     """Verify the sources, and create a directory with the recovery file and the old audit log.
 
@@ -117,7 +117,7 @@ def prepare_recovery(
 
     Args:
         paths: Backup files, node directories, and directories with a status list.
-        genesis: The genesis file of the old cluster.
+        known: The genesis file of the old cluster, with the epochs that are already known.
         output: The directory to create. It may exist if it is empty or has the same recovery file.
         rules: The voting rules that replace those of the old cluster, or None.
         pin: An epoch as NUMBER:DIGEST that the sources must prove, or an empty string.
@@ -132,7 +132,7 @@ def prepare_recovery(
             shutil.rmtree(draft, ignore_errors=True)
             draft.mkdir(mode=0o700)
             try:
-                prepared = _prepare(paths, genesis, draft, rules, pin)
+                prepared = _prepare(paths, known, draft, rules, pin)
                 _publish(draft, output)
             finally:
                 shutil.rmtree(draft, ignore_errors=True)
@@ -144,8 +144,9 @@ def prepare_recovery(
 
 
 def _prepare(
-    paths: Sequence[Path], genesis: Genesis, draft: Path, rules: ClusterRules | None, pin: str
+    paths: Sequence[Path], known: EpochChain, draft: Path, rules: ClusterRules | None, pin: str
 ) -> PreparedRecovery:
+    genesis = known.genesis
     sources: list[RecoverySource] = []
     log = genesis_header(genesis)
     for path in (part for given in paths for part in _parts(given)):
@@ -156,9 +157,12 @@ def _prepare(
             log = max(log, sources[-1].header, key=lambda header: header.height)
     sources.sort(key=lambda source: source.rank, reverse=True)
     epochs = merge_epochs(sources, paths, genesis)
+    with _refusing("the epochs beside the genesis file"):
+        epochs.learn(known)
     if pin and pin not in epochs.pins:
         raise RecoveryError(f"The sources do not lead to --epoch {pin:.100}. They are outdated or forged. Add another.")
     _check_sources(sources, epochs)
+    require_proven_log(log, epochs, "Omit that source, or add a newer audit log.")
     recovery = Recovery(_predecessor(sources[0], log), rules or epochs.latest.rules)
     text = encode_pretty(recovery)
     if len(text) > MAX_RECOVERY_BYTES:
@@ -265,6 +269,18 @@ def merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genes
         with _refusing(f"{path} conflicts with {longest_path}"):
             longest.learn(chain)
     return longest
+
+
+def require_proven_log(last: Header, known: EpochChain, advice: str) -> None:
+    """Raise `RecoveryError` unless the known epochs rule out that retired keys have forged a log that ends with `last`."""
+    try:
+        known.check_block(last)
+        require(not last.height or known.is_proven(last), "the first voters alone could have forged it")
+    except VerificationError as error:
+        raise RecoveryError(
+            f"An audit log ends with block {last.height} of epoch {last.epoch}, but the cluster has reached epoch "
+            f"{known.latest.number}, and {error}. Nothing was changed. {advice}"
+        ) from error
 
 
 def _check_sources(sources: Sequence[RecoverySource], epochs: EpochChain) -> None:

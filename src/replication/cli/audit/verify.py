@@ -110,8 +110,8 @@ def verify(
         with upgrade_if_newer(content, trusted, known):
             audit = read(content, PermitAudit)
             result = audit_report(audit, trusted, known)
-        for root in filter(None, (excerpt.root for excerpt in audit.excerpts)):
-            known.require_proven(root.commit.record.header)
+        for proof in filter(None, (audit.checkpoint, *(excerpt.root for excerpt in audit.excerpts))):
+            known.require_proven(proof.commit.record.header)
         return result
     report = verify_certificate(content, trusted, known)
     require(not logs or claimed_block(content).hash in known.confirmed, "the audit log does not have this decision")

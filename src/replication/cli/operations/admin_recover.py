@@ -20,12 +20,13 @@ from replication.admin.hosts.recovery import (
     prepare_recovery,
 )
 from replication.admin.local.rules_file import read_rules
-from replication.cli.common.options import EpochOption
+from replication.cli.common.options import EpochOption, load_trusted_epochs
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.status_list import PendingAction
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.text.recovery import release_command
 
@@ -54,7 +55,8 @@ def recover(
         acp admin recover backups/*.backup /var/lib/acp-gate --genesis genesis.json --output-dir recovery
     """
     old = _trusted_genesis(sources, genesis, cluster_id)
-    prepared = prepare_recovery(sources, old, output_dir, rules=read_rules(rules) if rules else None, pin=epoch)
+    known = load_trusted_epochs(genesis, None) if genesis else EpochChain(old)
+    prepared = prepare_recovery(sources, known, output_dir, rules=read_rules(rules) if rules else None, pin=epoch)
     recovery = prepared.recovery
     predecessor = recovery.predecessor
     file = output_dir / RECOVERY_FILE

@@ -325,14 +325,19 @@ class EpochChain:
                 )
 
     def is_outgrown(self, number: int) -> bool:
-        """Return whether the voters that may be faulty today could have signed the blocks of an epoch alone."""
-        return commit_quorum_size(self.at(number).n) <= self.latest.max_faulty
+        """Return whether the voters that a later epoch allows to be faulty could have signed an epoch's blocks alone.
+
+        Every later epoch counts, because the removal of a faulty first voter must not give its key the power back.
+        """
+        quorum = commit_quorum_size(self.at(number).n)
+        return any(epoch.number > number and epoch.max_faulty >= quorum for epoch in self.epochs)
 
     def support(self, header: Header) -> int:
         """Return how many voters would have had to lie to forge a block whose commit certificate is valid."""
         if header in self.ends:  # The chain itself names this block.
             return self.latest.n
-        return max(commit_quorum_size(self.at(header.epoch).n), self.confirmed.get(header.hash, 0))
+        signers = 0 if self.is_outgrown(header.epoch) else commit_quorum_size(self.at(header.epoch).n)
+        return max(signers, self.confirmed.get(header.hash, 0))
 
     def is_proven(self, header: Header) -> bool:
         """Return whether today's faulty voters could not have forged a block whose commit certificate is valid."""
@@ -347,8 +352,8 @@ class EpochChain:
         if not self.is_proven(header):
             raise OutgrownError(
                 f"block {header.height} is from epoch {header.epoch}, which had so few voters that their signatures "
-                "prove nothing since the cluster has grown. Save the audit log with acp audit export, and pass that "
-                "file to acp verify as well, with any archives in between"
+                "prove nothing since the cluster has grown. To prove the block, save the audit log with acp audit "
+                "export, and add that file and any missing archives after this one"
             )
 
     def report(self, voter: str, headers: Iterable[Header]) -> None:

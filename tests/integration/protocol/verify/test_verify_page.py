@@ -65,8 +65,8 @@ const fs = require("fs"), vm = require("vm");
 (0, eval)(fs.readFileSync(process.argv[1], "utf8"));
 (async () => {
   const { genesis, certificates } = JSON.parse(fs.readFileSync(0, "utf8")), said = [];
-  const gate = async ({ files, agent, pin, now }) => {
-    const found = await verifyList((name) => files[name], genesis, agent, pin, now);
+  const gate = async ({ files, agent, pin, now, epochs }) => {
+    const found = await verifyList((name) => files[name], genesis, agent, pin, now, epochs);
     return found.isAllowed ? "open" : found.isCurrent ? "closed" : "";
   };
   let why = "";
@@ -137,6 +137,15 @@ def test_verify_page_with_the_epochs_refuses_what_the_first_key_signed_alone(pag
     assert page(genuine, texts)[0] == ["approved"] * 4
     epochs = known_epochs(genuine).text.decode()
     assert page(genuine, [{"text": text, "epochs": epochs} for text in texts])[0] == ["", "", "", "approved"]
+
+    def asked(builder: LedgerBuilder) -> dict[str, object]:
+        files = {name: raw.decode() for name, raw in build_status_list_files(builder).items()}
+        return {"files": files, "agent": "other", "now": cache.wall_ms()}
+
+    assert page(genuine, [asked(early)])[0] == ["open"]
+    assert page(genuine, [asked(each) | {"epochs": epochs} for each in (early, genuine)])[0] == ["", "open"]
+    genuine.change(Remove("m1"))
+    assert page(genuine, [{"text": texts[0], "epochs": known_epochs(genuine).text.decode()}])[0] == [""]
 
 
 def test_verify_page_matches_python_verifier_on_certificates(page: Page) -> None:
