@@ -132,3 +132,11 @@ def test_doctor_warns_while_the_only_voters_newest_backup_is_from_an_earlier_epo
     assert is_reported_after("without keys", None)
     assert is_reported_after("without blocks", with_audit_log=False)
     assert not is_reported_after("complete")
+
+
+def test_doctor_tells_the_only_voter_without_its_data_to_restore(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(nodes=1)
+    cluster.kill("node-1")
+    shutil.rmtree(cluster.node_dir("node-1") / "data")
+    cluster.start_node("node-1")
+    until(lambda: "acp node restore" in cluster.acp("doctor", "--json").out, "the doctor names the restore")

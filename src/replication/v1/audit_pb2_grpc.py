@@ -94,8 +94,8 @@ class AuditServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetStatusListFile(self, request, context):
-        """Returns a file of the status list: head.json, or a file that a recent head.json refers to. Fails with NOT_FOUND for
-        any other name.
+        """Returns a file of the status list: head.json, a file that a recent head.json refers to, or commit-HEIGHT.json with
+        the commit certificate of a block that is not archived. Fails with NOT_FOUND for any other name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

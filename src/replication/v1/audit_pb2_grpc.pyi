@@ -48,8 +48,8 @@ class AuditServiceStub:
     current voters and can reject signatures by retired keys.
     """
     GetStatusListFile: _grpc.UnaryUnaryMultiCallable[_audit_pb2.GetStatusListFileRequest, _audit_pb2.StatusListFile]
-    """Returns a file of the status list: head.json, or a file that a recent head.json refers to. Fails with NOT_FOUND for
-    any other name.
+    """Returns a file of the status list: head.json, a file that a recent head.json refers to, or commit-HEIGHT.json with
+    the commit certificate of a block that is not archived. Fails with NOT_FOUND for any other name.
     """
     VerifyChain: _grpc.UnaryUnaryMultiCallable[_audit_pb2.VerifyChainRequest, _audit_pb2.ChainVerification]
     """Makes the node check its own audit log for corruption. To detect a compromised node, use ExportChain and verify the
@@ -72,8 +72,8 @@ class AuditServiceAsyncStub(AuditServiceStub):
     current voters and can reject signatures by retired keys.
     """
     GetStatusListFile: _aio.UnaryUnaryMultiCallable[_audit_pb2.GetStatusListFileRequest, _audit_pb2.StatusListFile]  # type: ignore[assignment]
-    """Returns a file of the status list: head.json, or a file that a recent head.json refers to. Fails with NOT_FOUND for
-    any other name.
+    """Returns a file of the status list: head.json, a file that a recent head.json refers to, or commit-HEIGHT.json with
+    the commit certificate of a block that is not archived. Fails with NOT_FOUND for any other name.
     """
     VerifyChain: _aio.UnaryUnaryMultiCallable[_audit_pb2.VerifyChainRequest, _audit_pb2.ChainVerification]  # type: ignore[assignment]
     """Makes the node check its own audit log for corruption. To detect a compromised node, use ExportChain and verify the
@@ -117,8 +117,8 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_pb2.GetStatusListFileRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_audit_pb2.StatusListFile, _abc.Awaitable[_audit_pb2.StatusListFile]]:
-        """Returns a file of the status list: head.json, or a file that a recent head.json refers to. Fails with NOT_FOUND for
-        any other name.
+        """Returns a file of the status list: head.json, a file that a recent head.json refers to, or commit-HEIGHT.json with
+        the commit certificate of a block that is not archived. Fails with NOT_FOUND for any other name.
         """
 
     @_abc_1.abstractmethod

@@ -213,7 +213,7 @@ def test_restore_on_a_host_without_the_voter_file_uses_the_copy(
     )
     voter.unlink()
     assert main(["node", "restore", str(tmp_path / "file"), "--node-dir", str(tmp_path / "new"), *given]) == 0
-    assert f"The other nodes expect this node at {read_config(node_dir.config).listen}." in capsys.readouterr().err
+    assert f"The cluster expects this node at {read_config(node_dir.config).listen}." in capsys.readouterr().err
     copy = Path(str(read_config(tmp_path / "new" / "config.toml").policy.file))
     assert parse_policy(read_policy(copy)).entries == ["my_voter:vote"]
     assert (copy / voter.name).read_text() == "def vote(proposal): pass"

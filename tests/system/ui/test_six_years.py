@@ -23,6 +23,7 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure
 from replication.api.client import Client
 from replication.api.renewal import renewal_time
+from replication.cli.common.options import ConnectionOptions
 from replication.protocol.crypto import pki
 from replication.ui.notify.watch import EXAMINATIONS
 
@@ -148,6 +149,9 @@ class Deployment:
         self.clock.go_to(day)
         for file in CERTIFICATES:
             until(lambda: self.clock.day_of(renewal_time((self.root / file).read_bytes())) > day, f"{file} is renewed")  # noqa: B023
+        with ConnectionOptions(node_dir=self.root / "node-1").open() as client:
+            expires_ms = 1000 * pki.expiry((self.root / CERTIFICATES[0]).read_bytes()).timestamp()
+            until(lambda: client.status().certificate_expires_ms >= expires_ms, "the node uses its new certificate")
         until(self.allows_call, f"calls work on day {day:.0f}")
 
     def run_quietly_until(self, day: float) -> None:

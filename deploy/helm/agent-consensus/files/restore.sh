@@ -45,5 +45,5 @@ if ! output=$(acp node restore "$@" --node-dir "$target" --passphrase-file "$pas
     exit 1
 fi
 # The pod starts the node, at the address that it had before.
-printf '%s\n' "$output" | sed -E '/^(The other nodes expect|Make sure that no other node)/d' >&2
+printf '%s\n' "$output" | sed -E '/^(The cluster expects|Make sure that no other node)/d' >&2
 echo "To start the node, set node.paused=false if you have paused it, or else delete the pod."

@@ -468,6 +468,8 @@ def _quorum_advice(overview: ClusterOverview) -> str:
     """Return how to regain the quorum, without a promise that depends on what the missing nodes still have."""
     reasons = overview.signing_disabled_reason
     waiting = sorted(node for node, reason in reasons.items() if reason in (UNREGISTERED_DISK, OUTDATED_DISK))
+    if waiting and overview.status.n == 1:
+        return "Stop the node, and restore its backup with acp node restore, as operate/backup.md describes."
     if overview.status.n - len(waiting) < overview.status.commit_quorum:
         return (
             f"Waiting does not help, because too few voters are left to readmit {', '.join(waiting)}. If their intact "

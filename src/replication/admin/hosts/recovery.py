@@ -272,7 +272,7 @@ def merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genes
 
 
 def require_proven_log(last: Header, known: EpochChain, advice: str) -> None:
-    """Raise `RecoveryError` unless the known epochs rule out that retired keys have forged a log that ends with `last`."""
+    """Raise `RecoveryError` if retired keys could have forged an audit log that ends with `last`."""
     try:
         known.check_block(last)
         require(not last.height or known.is_proven(last), "the first voters alone could have forged it")

@@ -281,14 +281,14 @@ def restore(
         repair_fields = {"backup": new_backup, "holds": repair.holds, "seen": repair.seen, "release_command": release}
         readmission = [
             *_describe_losses(voter, repair),
-            f"Saved a new backup to {new_backup}. Keep it with the others, which can no longer be restored.",
+            f"Saved a new backup to {new_backup}. From now on, restoring an earlier one would fork the cluster.",
             f"Every call goes to review. When you have repeated the lost decisions, approve: {release}",
         ]
     cluster = restored.genesis.cluster
     name = restored.voter_id
     age_warnings = (
         f"The settings, the policy and tls/ date from {restored.created:%Y-%m-%d %H:%M} UTC. Before starting the node:",
-        f"  - Copy the revoked certificates (tls/revoked) from another voter to {NodeDirectory(node_dir).revoked}. "
+        f"  - Copy the revoked certificates (tls/revoked) from another host to {NodeDirectory(node_dir).revoked}. "
         "Otherwise this node accepts the TLS certificates that were revoked since then.",
         "  - If the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew'. Otherwise "
         "this node trusts the old CA.",
@@ -311,7 +311,7 @@ def restore(
             *(age_warnings if restored.includes_keys else ()),
             *_pin_commands(restored.unpinned, str(node_dir)),
             (
-                f"The other nodes expect this node at {restored.address}. If this host has a different address, "
+                f"The cluster expects this node at {restored.address}. If this host has a different address, "
                 f"update 'listen' in config.toml and propose the change: acp admin voters replace {name} "
                 "--address HOST:PORT"
             ),
@@ -337,19 +337,23 @@ def _confirm_without_gate(voter: only_voter.OnlyVoter) -> None:
 
 def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> Iterator[str]:
     """Say what the restore of the only voter has saved, and what its operator has to repeat."""
+    log = voter.log
+    origin = "the node's database" if log.path == voter.draft.node_dir.ledger else "the backup"
     yield (
-        f"Everything after block {voter.log.header.height} is lost, including spending under limits, releases, and "
-        "removals of approvers and devices. All approvals, grants and open proposals have ended."
+        f"Whatever the {log.header.height} blocks of {origin} lack is lost, including spending under limits, releases, "
+        "and removals of approvers and devices. All approvals, grants and open proposals have ended."
     )
     for source in voter.sources:
         if not source.has_log:
             yield f"Read the holds of {source.path}, from block {source.header.height} (age {source.age})."
     for hold in repair.holds:
         yield f"  Kept the hold {hold.proposal_id}: {hold.action} {hold.target}"
-    for item in sorted({*voter.log.items} ^ {*voter.sources[-1].items}, key=key_of):
-        if isinstance(item, Approver) and item in voter.log.items:
-            yield f"warning: the approver {item.name} was removed or has changed devices since then. Repeat that."
-        elif isinstance(item, PendingAction) and item.action != "terminate" and item not in voter.log.items:
+    # A node that ran from a snapshot can be ahead of the source that has the lost decisions.
+    lists = (source.items for source in voter.sources if not source.has_log)
+    for item in sorted({item for items in lists for item in {*log.items} ^ {*items}}, key=key_of):
+        if isinstance(item, Approver) and item in log.items:
+            yield f"warning: a status list lacks the approver {item.name} or one of their devices. Repeat any removal."
+        elif isinstance(item, PendingAction) and item.action != "terminate" and item not in log.items:
             yield f"warning: {item.proposal_id} ({item.action} {item.target!a}) will no longer be executed."
     for item in repair.pending_actions:
         yield f"warning: executors will run {item.proposal_id} ({item.action} {item.target!a}), possibly again."

@@ -83,7 +83,7 @@ def ahead_error(seconds: float) -> StatusListUnusableError:
 def rollback_error(kept: StatusListReport) -> StatusListUnusableError:
     """Return the error of a host that has seen a rollback. Its first sentence is followed by the fix."""
     if kept.epoch.n == 1:
-        fix = "Stop the node, and run `acp node restore --gate DIR` with a copy of this host's status list directory"
+        fix = "Stop the node, and run `acp node restore BACKUP --gate DIR` with a copy of this host's status list"
     else:
         fix = "Propose the lost holds again, and then run `acp admin repair-clock`"
     return StatusListUnusableError(
@@ -154,7 +154,7 @@ class StatusListCache:
         return os.path.lexists(self.path / file_name("rollback", report.history))
 
     def record_rollback(self, report: StatusListReport, evidence: bytes) -> None:
-        """Keep the head file that proves a rollback, which closes the gates until the cluster begins a new history.
+        """Keep the file that proves a rollback, which closes the gates until the cluster begins a new history.
 
         Raises:
             OSError: A write failed.

@@ -30,11 +30,12 @@ from replication.enforcer.gate.cache import (
     wall_ms,
 )
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource
-from replication.errors import CallerError, ReplicationError
+from replication.errors import CallerError, NotFoundError, ReplicationError
 from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.records import Commit, QuorumCertificate
 from replication.protocol.schema.status_list import Item, PendingAction, Split
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.errors import require
+from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.status_list import (
     HEAD_FILE,
     StatusListReport,
@@ -193,6 +194,7 @@ class StatusListSync:
         # Verify with the source's own epoch proofs, as a newly started gate will.
         report = verify_head(head, epochs)
         self.known.learn(epochs)
+        await self._compare_ancestor(report, progress.source)
         if self._admits(report, raw, progress.source):
             items = await self._fetch_list(progress, report.root)
             if self._admits(report, raw, progress.source):  # Another source may have been faster meanwhile.
@@ -212,6 +214,26 @@ class StatusListSync:
         require(self._pin in epochs.pins, f"the epoch proofs do not lead to --epoch {self._pin}")
         return epochs
 
+    async def _compare_ancestor(self, report: StatusListReport, source: StatusListSource) -> None:
+        """Record a rollback if the only voter has another block at the height of the current status list.
+
+        A busy voter that starts from a snapshot overtakes its lost blocks within seconds, and a head file shows only
+        its parent. With several voters, a quorum would have to return to snapshots, which is not worth the requests.
+        """
+        kept = self.report
+        if kept is None or kept.header is None or kept.epoch.ids != (source.voter,):
+            return
+        if report.height > kept.height + 1 and report.history == kept.history != self._rolled_back:
+            with suppress(NotFoundError):  # The block is archived, or the node runs release 0.4.
+                raw = await source.get(file_name("commit", str(kept.height)))
+                if self.known.check_commit(read(raw, QuorumCertificate[Commit])) != kept.header:
+                    self._record_rollback(kept, raw)
+
+    def _record_rollback(self, kept: StatusListReport, evidence: bytes) -> None:
+        self._rolled_back = kept.history
+        if self._directory is not None:
+            self._directory.record_rollback(kept, evidence)
+
     def _admits(self, report: StatusListReport, head: bytes, source: StatusListSource) -> bool:
         """Return whether a status list should replace the current one, and record a rollback if it proves one.
 
@@ -221,9 +243,7 @@ class StatusListSync:
         if report.history == self._rolled_back:
             return False
         if kept is not None and shows_rollback(kept, self._kept_since_ms, report, wall_ms(), voter=source.voter):
-            self._rolled_back = kept.history
-            if self._directory is not None:
-                self._directory.record_rollback(kept, head)
+            self._record_rollback(kept, head)
             return False
         is_current = report.epoch.number == self.known.latest.number
         return is_current and (kept is None or preference(report) >= preference(kept))

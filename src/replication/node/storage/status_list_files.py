@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from hashlib import sha256
 from typing import Final
@@ -20,6 +21,9 @@ EARLIER_FILES: Final = 1792
 
 A client may still be downloading one version of the status list while newer versions are committed.
 """
+
+_COMMIT_FILE: Final = re.compile(r"commit-([0-9]+)\.json")
+"""The commit certificate at a height, with which a host checks that the node still has the block that it knows."""
 
 
 def status_list_time_ms(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> int:
@@ -61,6 +65,9 @@ class StatusListFiles:
                 self._head = self._new_head(store, attestation)
                 self._version = version
             return self._head
+        if match := _COMMIT_FILE.fullmatch(name):
+            is_stored = store.base.height < int(match[1]) <= store.state.height
+            return encode(store.block(int(match[1]))[1]) if is_stored else None
         content = self._files.get(name)
         if isinstance(content, Bucket):
             return content.text

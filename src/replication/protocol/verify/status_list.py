@@ -29,6 +29,7 @@ IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket)-([0-9a-f]{64})\.jso
 
 _MAX_BYTES: Final = {
     HEAD_FILE: 32 * 1024,  # two quorum certificates of the largest cluster
+    "commit": 16 * 1024,
     "digests": 67 * BUCKETS + 1,
     "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with the most devices
     "epochs": 16 * 1024 * 1024,  # thousands of epoch changes

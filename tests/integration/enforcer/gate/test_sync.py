@@ -497,6 +497,28 @@ def test_gate_takes_an_immediate_older_attestation_for_a_rollback_only_from_the_
     assert ("acp node restore" in host.gate.check("agent-7").reason) == (voters == 1)
 
 
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+def test_gate_notices_that_the_only_voter_has_overtaken_its_lost_blocks(host: Host, is_rolled_back: bool) -> None:
+    host.builder = LedgerBuilder(1)
+    host.gate = Gate(host.builder.genesis, host.directory)
+    host.restart()
+    host.pull(host.publish("quarantine agent-7"))
+    voter = LedgerBuilder(1) if is_rolled_back else host.builder
+    for _ in range(5):
+        voter.block()
+    files = StatusListFiles()
+
+    class Node(sources.StatusListSource):
+        voter = "m1"
+
+        async def get(self, name: str) -> bytes:
+            return files.read(voter.store, None, name) or b""
+
+    host.run(host.sync.pull(Progress(Node())))
+    assert host.status("agent-8") == (UNVERIFIABLE if is_rolled_back else "active")
+    assert [files.read(voter.store, None, f"commit-{height}.json") for height in (0, 99)] == [None, None]
+
+
 @pytest.mark.parametrize("knows_growth", [True, False])
 def test_first_key_cannot_keep_the_gate_of_a_grown_cluster_closed(host: Host, knows_growth: bool) -> None:
     host.builder = grown_ledger()
