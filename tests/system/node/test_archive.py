@@ -20,7 +20,7 @@ from tests.system.admin.test_membership import GrowingCluster
 from replication import connect
 from replication.admin.enrollment.provision import configure
 from replication.admin.hosts.backups import back_up, restore
-from replication.admin.issuer.membership import _unless_archived
+from replication.admin.issuer.membership import _last_proposal
 from replication.api.client import AsyncClient, ClientConfig
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.cli.common.main import ExitCode
@@ -43,7 +43,7 @@ async def check_readers_skip_archived(config: ClientConfig, archived: str, kept:
     calls: Any = [SimpleNamespace(proposal_id=name, outcome=None) for name in (archived, kept)]
     problems: dict[str, str] = {}
     async with AsyncClient(config) as client:
-        assert await _unless_archived(client, archived) is None
+        assert await _last_proposal(client, calls[0]) is None
         assert len(await _certificates(client, calls, problems)) == len(problems) == 1
 
 
