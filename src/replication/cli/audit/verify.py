@@ -34,10 +34,10 @@ from replication.protocol.verify.certificate import (
     claimed_block,
     verify_certificate,
 )
-from replication.protocol.verify.epochs import EpochChain, EpochProof, EpochsFile, upgrade_if_newer
+from replication.protocol.verify.epochs import EpochChain, EpochsFile, upgrade_if_newer
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.export import ExportChain, ExportReport, is_export, verify_export
-from replication.protocol.verify.permits import PermitAudit, RootProof
+from replication.protocol.verify.permits import PermitAudit
 from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
 from replication.ui.html import moment
 from replication.ui.text.calls import ProposedCall, render_restriction
@@ -110,9 +110,9 @@ def verify(
         with upgrade_if_newer(content, trusted, known):
             audit = read(content, PermitAudit)
             result = audit_report(audit, trusted, known)
-        proofs: list[EpochProof | RootProof | None] = [audit.checkpoint, *(item.root for item in audit.excerpts)]
-        for proof in filter(None, proofs):
-            known.require_proven(proof.commit.record.header)
+        for proof in audit.checkpoint, *(excerpt.root for excerpt in audit.excerpts):
+            if proof is not None:
+                known.require_proven(proof.commit.record.header)
         return result
     report = verify_certificate(content, trusted, known)
     require(not logs or claimed_block(content).hash in known.confirmed, "the audit log does not have this decision")
