@@ -526,7 +526,7 @@ def test_first_key_cannot_keep_the_gate_of_a_grown_cluster_closed(host: Host, kn
     host.restart()
     if knows_growth:
         host.pull(host.publish())
-    for after_ms in 1000, 2000:
+    for after_ms in 1000, 2000, 1_000_000:
         fork = LedgerBuilder(1)
         fork.block(after_ms=after_ms)
         host.pull(build_status_list_files(fork))
