@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -52,6 +54,10 @@ class FakeClient:
         self.config = FakeConfig()
         self.proposals: dict[str, ProposalInfo] = {}
         self.repaired = 0
+        self.ids = ("node-1", "node-2", "node-3", "node-4")
+        self.max_faulty = 1
+        self.lie: Callable[[], dict[str, ProposalInfo]] = lambda: self.proposals
+        """The proposals according to node-1."""
 
     def epoch_chain(self) -> Any:
         return SimpleNamespace(latest=self)
@@ -69,16 +75,22 @@ class FakeClient:
         decided = {"status": ProposalStatus.DECIDED, "decision": Decision.APPROVED, "decided_ms": time.time() * 1000}
         self.proposals[name] = replace(self.proposals[name], **decided)
 
-    async def voters(self) -> Membership:
+    async def voters(self, node: str) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
-    async def get_proposal(self, name: str) -> ProposalInfo:
-        if name not in self.proposals:
+    async def get_proposal(self, name: str, node: str = "node-1") -> ProposalInfo:
+        proposals = self.lie() if node == "node-1" else self.proposals
+        if name not in proposals:
             raise NotFoundError(f"{name} is archived", reason="ARCHIVED")
-        return self.proposals[name]
+        return proposals[name]
 
-    async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[ProposalInfo]:
-        for proposal in sorted(self.proposals.values(), key=lambda proposal: proposal.action == "permit"):
+    async def list_proposals(
+        self, status: str = "", *, unconfirmed: bool = False, node: str
+    ) -> AsyncIterator[ProposalInfo]:
+        for proposal in sorted(
+            (self.lie() if node == "node-1" else self.proposals).values(),
+            key=lambda proposal: proposal.action == "permit",
+        ):
             if proposal.status == ("decided" if unconfirmed else status):
                 yield proposal
 
@@ -284,6 +296,34 @@ def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
         assert events_until('"warnings":{}') == ["resolve outage"]
         client.proposals[first] = replace(client.proposals[first], status=ProposalStatus.EXECUTED)
         assert events_until('"execution-overdue","resolved"') == [f"resolve {first}"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["terminate", "permit"])
+def test_faulty_voter_can_neither_invent_nor_reopen_nor_hide_a_proposal(
+    client: FakeClient, tmp_path: Path, action: str
+) -> None:
+    liar, numbers = FakeClient(), count(100)
+    real = client.open(1, action)
+
+    def lie() -> dict[str, ProposalInfo]:
+        liar.proposals.clear()
+        liar.open(number := next(numbers), action)
+        if number % 3:
+            liar.open(1, action)
+        if number % 3 == 2:
+            liar.approve(real)
+        return liar.proposals
+
+    def is_done() -> bool:
+        if approvers.received and next(numbers) > 600 and len(client.proposals) == 1:
+            client.open(2, action)
+        return "prop-0002" in str(approvers.received)
+
+    client.lie = lie
+    with webhook() as approvers:
+        asyncio.run(run(client, tmp_path / "state", approvers, until=is_done))
+    assert [set(re.findall(r"prop-\d+", item["message"])) for item in approvers.received] == [{real}, {"prop-0002"}]
 
 
 def test_notifier_with_flood_of_tool_calls_names_every_proposed_hold(client: FakeClient, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The service that polls a node and delivers notifications through Apprise.
+"""The service that polls the voters and delivers notifications through Apprise.
 
     async with AsyncClient(config) as client:
         builder = NotificationBuilder(settings, "node-2")
@@ -18,23 +18,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from replication._util.files import write_private
 from replication._util.times import host_time_ms
+from replication.admin.doctor.checks import most_common
 from replication.api.client.async_client import AsyncClient
 from replication.api.client.config import genesis_of
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
+from replication.ui.activity.voters import VoterPanel
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     EventType,
@@ -46,7 +49,7 @@ from replication.ui.notify.messages import (
 from replication.ui.notify.watch import Report, Watch, due_reports, record
 
 POLL_INTERVAL_SECONDS: Final = 1.0
-"""The interval between polls of the node. The cost of a poll depends only on the number of open proposals."""
+"""The interval between polls of the voters. The cost of a poll depends only on the number of open proposals."""
 
 SEND_INTERVAL_SECONDS: Final = 5.0
 """The minimum interval between messages to one destination, so that bursts are merged. It doubles after each failure.
@@ -59,6 +62,8 @@ SEND_TIMEOUT_SECONDS: Final = 30.0
 INCIDENT: Final = "{incident}"
 """The URL placeholder for the deduplication key with which a pager groups the messages about one proposal."""
 
+Answer = TypeVar("Answer", bound=ProposalInfo | str)
+"""A voter's answer about a proposal: the proposal, or the reason code of the error that the voter does not have it."""
 
 logger = logging.getLogger(__name__)
 
@@ -146,7 +151,7 @@ def create_services(settings: NotifySettings) -> list[NotificationService]:
 
 
 class Notifier:
-    """A service that polls a node and sends the notifications that `builder` selects to each destination.
+    """A service that polls the voters and sends the notifications that `builder` selects to each destination.
 
     The file `state` records the events that were sent. The constructor raises `OperatorError` if the file is corrupt.
     """
@@ -189,7 +194,7 @@ class Notifier:
                 self._watch.resume(service.reports)
 
     async def run(self) -> None:
-        """Poll the node and deliver notifications until the task is canceled.
+        """Poll the voters and deliver notifications until the task is canceled.
 
         Raises:
             CertificateError: The client's TLS certificate has expired, and does not renew itself.
@@ -213,17 +218,11 @@ class Notifier:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def _fetch_snapshot(self) -> _PolledState:
-        membership = await self._client.voters()
-        proposals = {}
-        async for item in self._client.list_proposals("open"):
-            if item.action == PERMIT:  # All remaining items are tool calls.
-                break
-            proposals[self._subject(item.id)] = item
+        membership = await self._membership()
+        proposals = await self._agreed(self._list_without_calls)
         unconfirmed = frozenset[str]()
         if membership.executors:  # Without executors, execution is manual and has no deadline.
-            unconfirmed_proposals = {
-                self._subject(item.id): item async for item in self._client.list_proposals(unconfirmed=True)
-            }
+            unconfirmed_proposals = await self._agreed(self._list_unconfirmed)
             unconfirmed = frozenset(unconfirmed_proposals)
             proposals = proposals | unconfirmed_proposals
         for subject in self._tracked() - proposals.keys() - self._call_ids:
@@ -246,10 +245,8 @@ class Notifier:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def _fetch_calls(self) -> _PolledState:
-        membership = await self._client.voters()
-        calls = {
-            self._subject(item.id): item async for item in self._client.list_proposals("open") if item.action == PERMIT
-        }
+        membership = await self._membership()
+        calls = await self._agreed(self._list_calls)
         known = {} if self._calls is None else self._calls.proposals
         self._call_ids = (self._call_ids & self._tracked()) | calls.keys() | known.keys()
         for subject in (self._call_ids & self._tracked()) - calls.keys():
@@ -257,6 +254,38 @@ class Notifier:
             if (call := known[subject] if is_final else await self._fetch_tracked(subject)) is not None:
                 calls[subject] = call
         return _PolledState(calls, frozenset(), membership)
+
+    async def _agreed(self, read: Callable[[str], Awaitable[Mapping[str, Answer]]]) -> dict[str, Answer]:
+        """Run `read` for every voter, and return what f + 1 of them report alike, by subject.
+
+        One voter could otherwise hide proposals, or flood people with proposals that it has invented or reopened.
+        """
+        panel = VoterPanel(self._client)
+        answers = (await panel.ask(read)).values()
+        claims = defaultdict[tuple[str, object], list[Answer]](list)
+        for subject, item in (claim for answer in answers for claim in answer.items()):
+            claims[subject, item if isinstance(item, str) else (item.digest, item.decision)].append(item)
+        return {key[0]: most_common(items) for key, items in claims.items() if len(items) >= panel.witnesses}
+
+    async def _membership(self) -> Membership:
+        answers = await VoterPanel(self._client).ask(lambda voter: self._client.voters(node=voter))
+        return most_common(answers.values(), lambda answer: (answer.voters, bool(answer.executors)))
+
+    async def _list_without_calls(self, voter: str) -> dict[str, ProposalInfo]:
+        proposals = {}
+        async for item in self._client.list_proposals("open", node=voter):
+            if item.action == PERMIT:  # All remaining items are tool calls.
+                break
+            proposals[self._subject(item.id)] = item
+        return proposals
+
+    async def _list_unconfirmed(self, voter: str) -> dict[str, ProposalInfo]:
+        items = self._client.list_proposals(unconfirmed=True, node=voter)
+        return {self._subject(item.id): item async for item in items}
+
+    async def _list_calls(self, voter: str) -> dict[str, ProposalInfo]:
+        items = self._client.list_proposals("open", node=voter)
+        return {self._subject(item.id): item async for item in items if item.action == PERMIT}
 
     def _subject(self, proposal_id: str) -> str:
         """Return the name under which a proposal is tracked, such as `prop-0007`, or `prop-0007.3` after a restore.
@@ -268,13 +297,20 @@ class Notifier:
     async def _fetch_tracked(self, subject: str) -> ProposalInfo | None:
         """Return a tracked proposal, or None if the node does not have it, as after an archive or a restore."""
         proposal_id = subject.partition(".")[0]
-        try:
-            proposal = await self._client.get_proposal(proposal_id)
-            if subject == self._subject(proposal_id):
-                return proposal
-        except NotFoundError as error:
-            if error.reason != "ARCHIVED" and subject == self._subject(proposal_id):
-                for service in self._services:  # The state file is from another cluster, or the node is behind.
+
+        async def read(voter: str) -> dict[str, ProposalInfo | str]:
+            try:
+                return {subject: await self._client.get_proposal(proposal_id, node=voter)}
+            except NotFoundError as error:
+                return {subject: error.reason}
+
+        if (found := (await self._agreed(read)).get(subject)) is None:  # The voters are at different blocks.
+            return None
+        if subject == self._subject(proposal_id):
+            if not isinstance(found, str):
+                return found
+            if found != "ARCHIVED":  # The state file is from another cluster, or the voters are behind.
+                for service in self._services:
                     service.sent.pop(subject, None)
         if subject not in self._missed:
             logger.warning("cannot report how %s ended, because the audit log may no longer have it", proposal_id)
