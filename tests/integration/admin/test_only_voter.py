@@ -29,7 +29,7 @@ from replication.node.setup.directory import NodeDirectory, open_node_dir
 from replication.node.storage.database import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.epochs import Add, AddExecutor, UpdateRules
+from replication.protocol.schema.epochs import Add, AddExecutor, Remove, UpdateRules
 from replication.protocol.schema.status_list import Hold
 from replication.protocol.verify.genesis_file import EPOCHS_FILE
 from replication.verify import EpochChain, load_genesis, verify_export
@@ -208,6 +208,16 @@ def later_epoch_in_gate(site: Site) -> list[object]:
     return ["--gate", site.gate]
 
 
+def shrunk_to_one_voter(site: Site) -> list[object]:
+    with site.running() as ledger:
+        ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter("x1")))
+        ledger.block(ledger.rejoin("x1"))
+    site.copy()
+    with site.running() as ledger:
+        ledger.decide("governance", "", by=VOTER, evidence=Remove("x1"))
+    return ["--gate", site.gate]
+
+
 def later_epoch_in_node_dir(site: Site) -> list[object]:
     with site.running() as ledger:
         ledger.decide("governance", "", by=VOTER, evidence=AddExecutor(ledger.executor("x1")))
@@ -224,6 +234,7 @@ def later_epoch_in_node_dir(site: Site) -> list[object]:
         (foreign_gate, "host data snapshot", ExitCode.OPERATOR),
         (foreign_backup, "host data snapshot", ExitCode.OPERATOR),
         (later_epoch_in_gate, "host data snapshot", ExitCode.OPERATOR),
+        (shrunk_to_one_voter, "host data snapshot", ExitCode.OPERATOR),
         (later_epoch_in_node_dir, "data snapshot", ExitCode.OPERATOR),
         (lambda site: ["--gate", site.root / "missing"], "host", ExitCode.OPERATOR),
         (lambda site: ["--yes", "--output", site.backup], "host", ExitCode.USAGE),

@@ -276,3 +276,8 @@ def test_recover_refuses_a_log_that_the_first_key_signed_alone(witness: str) -> 
     sources = [status_list(genuine)] if witness == "status list" else []
     assert recover(backup(fork), *sources) == ExitCode.OPERATOR
     assert recover(backup(fork), backup(genuine, "genuine"), *sources) == ExitCode.OK
+
+
+def test_recover_accepts_a_backup_from_before_the_epochs_beside_the_genesis_file() -> None:
+    Path("epochs.json").write_bytes(known_epochs(changed()).text)
+    assert recover(backup(ledger("a"))) == ExitCode.OK

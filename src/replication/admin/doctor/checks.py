@@ -355,19 +355,25 @@ def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[D
 
     Every correct coordinator commits at least one block. Waiting commands count only in a cluster that tolerates no
     fault, because a faulty voter can submit commands that are not due yet.
+
+    If too few nodes take part to replace the coordinator, they only suspect it. That does not prove an outage, because
+    a faulty coordinator can cut off one node and lie about itself.
     """
+    idle = {
+        node: status for node, status in observed.statuses.items() if observed.earlier.get(node, status) is not status
+    }
     stalled = [
         node
-        for node, status in observed.statuses.items()
-        if (before := observed.earlier.get(node, status)) is not status
-        and (status.view - before.view > cluster.f or (status.pending_commands and not cluster.f))
+        for node, status in idle.items()
+        if status.view - observed.earlier[node].view > cluster.f or (status.pending_commands and not cluster.f)
     ]
-    if len(stalled) > cluster.f:
+    witnesses = [node for node, status in idle.items() if node in stalled or status.suspected]
+    if len(witnesses) > cluster.f:
         yield _critical(
             "cluster",
-            f"the cluster commits no block, although its nodes respond, according to {', '.join(stalled)}",
+            f"the cluster commits no block, although its nodes respond, according to {', '.join(witnesses)}",
             "Check the nodes' disks, clocks and logs, and the network between the nodes.",
-            Availability.UNAVAILABLE,
+            Availability.UNAVAILABLE if len(stalled) > cluster.f else Availability.DEGRADED,
             kind="no-commits",
         )
 

@@ -39,7 +39,7 @@ from replication.admin.hosts.recovery import (
     merge_epochs,
     read_status_list,
     read_store,
-    require_proven_log,
+    require_proven,
 )
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import HOLD_ACTIONS
@@ -72,6 +72,7 @@ from replication.protocol.schema.records import (
 )
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import Hold, PendingAction
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs
 
 REPLACED_SUFFIX: Final = ".replaced"
@@ -273,13 +274,16 @@ def examine(draft: Draft, gates: Sequence[Path]) -> OnlyVoter | None:
     key = SigningKey.load(draft.locate(node_dir.signing_key))
     # A backup without blocks still has the epochs that its node directory knew.
     epochs_directory = draft.locate(node_dir.path / EPOCHS_FILE).parent
-    had_peers = epochs_directory != node_dir.path and load_epochs(epochs_directory, draft.genesis).latest.n > 1
-    if log.epochs.latest.n > 1 or log.epochs.latest.key(name) != key.public_key or had_peers:
-        known = merge_epochs(logs, [node_dir.path, epochs_directory], draft.genesis)
-        require_proven_log(log.header, known, "Use a newer backup, or start the node without a database.")
-        return None
     sources = [*logs, *(read_status_list(gate, draft.genesis) for gate in gates)]
     known = merge_epochs(sources, [node_dir.path, epochs_directory], draft.genesis)
+    had_peers = epochs_directory != node_dir.path and load_epochs(epochs_directory, draft.genesis).latest.n > 1
+
+    def is_alone(epochs: EpochChain) -> bool:
+        return epochs.latest.n == 1 and epochs.latest.key(name) == key.public_key
+
+    if not is_alone(known) and (had_peers or not is_alone(log.epochs)):
+        require_proven(log.header, known, "Use a newer backup, or start the node without a database.")
+        return None
     if len(known.proofs) > len(log.epochs.proofs):
         peers = " If the other voters are running, replace this voter, or start it without a database."
         raise BackupError(

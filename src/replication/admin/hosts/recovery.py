@@ -157,12 +157,14 @@ def _prepare(
             log = max(log, sources[-1].header, key=lambda header: header.height)
     sources.sort(key=lambda source: source.rank, reverse=True)
     epochs = merge_epochs(sources, paths, genesis)
-    with _refusing("the epochs beside the genesis file"):
-        epochs.learn(known)
     if pin and pin not in epochs.pins:
         raise RecoveryError(f"The sources do not lead to --epoch {pin:.100}. They are outdated or forged. Add another.")
     _check_sources(sources, epochs)
-    require_proven_log(log, epochs, "Omit that source, or add a newer audit log.")
+    # The known epochs only expose forgeries. Sources from before the last of them may be all that has survived.
+    with _refusing("the sources conflict with the epochs beside the genesis file"):
+        known.learn(epochs)
+    for last in log, sources[0].header:
+        require_proven(last, known, "Omit that source, or add a newer one.")
     recovery = Recovery(_predecessor(sources[0], log), rules or epochs.latest.rules)
     text = encode_pretty(recovery)
     if len(text) > MAX_RECOVERY_BYTES:
@@ -271,14 +273,14 @@ def merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genes
     return longest
 
 
-def require_proven_log(last: Header, known: EpochChain, advice: str) -> None:
-    """Raise `RecoveryError` if retired keys could have forged an audit log that ends with `last`."""
+def require_proven(last: Header, known: EpochChain, advice: str) -> None:
+    """Raise `RecoveryError` if retired keys could have forged a source that ends with `last`."""
     try:
         known.check_block(last)
         require(not last.height or known.is_proven(last), "the first voters alone could have forged it")
     except VerificationError as error:
         raise RecoveryError(
-            f"An audit log ends with block {last.height} of epoch {last.epoch}, but the cluster has reached epoch "
+            f"A source ends with block {last.height} of epoch {last.epoch}, but the cluster has reached epoch "
             f"{known.latest.number}, and {error}. Nothing was changed. {advice}"
         ) from error
 
