@@ -101,10 +101,11 @@ class Team:
         wait_until(lambda: self.phone.approve(link[1]), "the phone shows the call")
         wait_until(lambda: json.loads(host.output(request))["outcome"] == "allowed", "the call is allowed")
 
-    def decide(self, proposal: str, voters: Sequence[Host]) -> None:
+    def decide(self, proposal: str, voters: Sequence[Host]) -> str:
         proposal_id = compose(voters[0], f"exec -T node acp propose {proposal}")
         for host in voters:
             compose(host, f"exec node acp vote {proposal_id} approve")
+        return proposal_id
 
     def add_voter(self, host: Host, token: str, voters: Sequence[Host]) -> None:
         copy(self.first, host, "config")
@@ -274,9 +275,9 @@ def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
 
 def test_quarantine_needs_votes_from_the_nodes_containers(team: Team) -> None:
     for action, outcome in (("quarantine", "denied"), ("release", "allowed")):
-        team.decide(f"{action} agent-7", team.voters[:3])
+        proposal = team.decide(f"{action} agent-7", team.voters[:3])
         wait_until(lambda: team.outcomes()[0] == outcome, f"the {action} is in force")  # noqa: B023
-    refused = compose(team.other, "exec console acp vote 2 reject --node node-4 --yes || echo exit $?")
+    refused = compose(team.other, f"exec console acp vote {proposal} reject --node node-4 --yes || echo exit $?")
     assert refused == f"exit {ExitCode.DENIED:d}"
 
 

@@ -211,13 +211,17 @@ def test_doctor_with_expiry_weeks_ahead_warns_and_counts_a_failed_renewal_as_ser
     assert (finding.kind, finding.is_serious) == expected
 
 
-@pytest.mark.parametrize(("nodes", "view", "kinds"), [(2, 2, ["no-commits"]), (1, 2, []), (4, 1, [])])
-def test_doctor_reports_no_commits_only_if_one_voter_cannot_be_the_cause(
-    nodes: int, view: int, kinds: list[str]
+@pytest.mark.parametrize(
+    ("nodes", "view", "pending", "impacts"),
+    [(2, 2, 0, [Availability.UNAVAILABLE]), (1, 2, 1, []), (4, 1, 0, []), (2, 1, 1, [Availability.DEGRADED])],
+)
+def test_doctor_calls_missing_commits_an_outage_only_if_one_voter_cannot_be_the_cause(
+    nodes: int, view: int, pending: int, impacts: list[Availability]
 ) -> None:
     earlier = {node: status(node) for node in NODES}
-    later = {node: status(node, view=view if node in NODES[:nodes] else 0, pending_commands=1) for node in NODES}
-    assert [finding.kind for finding in diagnose(observations(later, earlier=earlier))] == kinds
+    later = {node: status(node) for node in NODES}
+    later |= {node: status(node, view=view, pending_commands=pending) for node in NODES[:nodes]}
+    assert [finding.impact for finding in diagnose(observations(later, earlier=earlier))] == impacts
 
 
 def test_doctor_with_commands_waiting_at_the_only_voter_reports_no_commits_from_the_second_examination() -> None:

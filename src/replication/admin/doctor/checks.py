@@ -351,13 +351,11 @@ def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
 
 
 def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
-    """Report that more than f nodes have seen more than f coordinators fail to commit a block.
+    """Report that more than f nodes have waited for a block since the previous examination.
 
-    Every correct coordinator commits at least one block. Waiting commands count only in a cluster that tolerates no
-    fault, because a faulty voter can submit commands that are not due yet.
-
-    If too few nodes take part to replace the coordinator, they only suspect it. That does not prove an outage, because
-    a faulty coordinator can cut off one node and lie about itself.
+    It is an outage if they have seen more than f coordinators fail, because every correct coordinator commits a block.
+    Waiting commands prove one only if no fault is tolerated, because a faulty voter can submit commands that are not
+    due yet. They are still the only sign of a cluster in which too few nodes take part to replace the coordinator.
     """
     idle = {
         node: status for node, status in observed.statuses.items() if observed.earlier.get(node, status) is not status
@@ -367,7 +365,7 @@ def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[D
         for node, status in idle.items()
         if status.view - observed.earlier[node].view > cluster.f or (status.pending_commands and not cluster.f)
     ]
-    witnesses = [node for node, status in idle.items() if node in stalled or status.suspected]
+    witnesses = [node for node, status in idle.items() if node in stalled or status.pending_commands]
     if len(witnesses) > cluster.f:
         yield _critical(
             "cluster",
