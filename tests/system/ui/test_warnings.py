@@ -108,7 +108,7 @@ def distort(value: Any, chance: random.Random) -> Any:
 def test_watch_with_lying_node_blames_no_other_voter_and_hides_nothing(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The liar is node-1, which a client asks first."""
+    """The Byzantine voter is node-1, which a client asks first."""
     cluster = make_cluster(start=False)
     (cluster.node_dir("node-2") / "archives").touch()
     cluster.start()

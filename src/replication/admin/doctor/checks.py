@@ -198,7 +198,7 @@ class Observations:
 
 
 def most_common(answers: Iterable[T], meaning: Callable[[T], object] = lambda answer: answer) -> T:
-    """Return the first of the nodes' answers that has the most common meaning, so that correct nodes outvote a liar."""
+    """Return the first of the nodes' answers that has the most common meaning, which one node cannot choose."""
     meanings = [(meaning(answer), answer) for answer in answers]
     return max(meanings, key=lambda item: sum(item[0] == other for other, _ in meanings))[1]
 

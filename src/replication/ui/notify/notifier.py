@@ -258,7 +258,7 @@ class Notifier:
     async def _agreed(self, read: Callable[[str], Awaitable[Mapping[str, Answer]]]) -> dict[str, Answer]:
         """Run `read` for every voter, and return what f + 1 of them report alike, by subject.
 
-        One voter could otherwise hide proposals, or flood people with proposals that it has invented or reopened.
+        One voter could otherwise hide proposals, or flood humans with proposals that it has invented or reopened.
         """
         panel = VoterPanel(self._client)
         answers = (await panel.ask(read)).values()

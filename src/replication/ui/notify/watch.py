@@ -4,7 +4,7 @@ A warning is a kind of finding about one subject, whatever its wording. One noti
 subject, and is due when they have changed, or after a day.
 
 A faulty voter can invent findings about itself, and disagreements that concern the cluster. Each subject therefore has
-its own budget of notifications, so that the voter can neither flood people nor use up another voter's turn. An outage
+its own budget of notifications, so that the voter can neither flood humans nor use up another voter's turn. An outage
 needs no budget, because one voter cannot cause or fake it.
 """
 
