@@ -6,6 +6,7 @@ from replication.errors import (
     CallerError,
     OperatorError,
     PeerError,
+    VerificationError,
 )
 
 
@@ -15,6 +16,10 @@ class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
     Install a newer release, and then restart the node or repeat the verification. A node that stops with this error has
     intact data. A verifier that raises it has found the input neither valid nor invalid, so do not act on the input.
     """
+
+
+class OutgrownError(VerificationError):
+    """A proof ends in an outgrown epoch. It may be genuine, so a caller can confirm its last block and try again."""
 
 
 class KeyRefusedError(OperatorError, ValueError, reason="KEY_REFUSED"):

@@ -12,7 +12,7 @@ from tests.unit.admin.test_doctor import DAY_MS, NOW_MS, observations, unreachab
 
 from replication.admin.doctor.checks import Availability, DoctorFinding, Observations, Severity
 from replication.ui.notify.messages import EventType, Notification
-from replication.ui.notify.watch import Report, Watch, due_reports, record
+from replication.ui.notify.watch import SentWarnings, Watch, due_reports, record
 
 HOUR = 120
 """The number of examinations in an hour."""
@@ -30,7 +30,7 @@ class Channel:
     def __init__(self) -> None:
         self.now_ms = NOW_MS
         self.events = tuple(EventType)
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, SentWarnings] = {}
         self.restart()
 
     def restart(self) -> None:

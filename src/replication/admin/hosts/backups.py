@@ -131,7 +131,7 @@ class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     checkpoint: Number = 0
 
 
-class Draft(NamedTuple):
+class RestoreDraft(NamedTuple):
     """A restore that has changed nothing yet: its verified database, and the backup's files by relative path."""
 
     database: Path
@@ -244,7 +244,7 @@ def copy_archives(source: Path, target: Path) -> list[Path]:
     return copies
 
 
-def require_no_database(draft: Draft) -> None:
+def require_no_database(draft: RestoreDraft) -> None:
     """Raise `BackupError` if a restore would replace a database."""
     if draft.node_dir.ledger.exists():
         raise BackupError(
@@ -254,7 +254,10 @@ def require_no_database(draft: Draft) -> None:
 
 
 def restore(
-    file: Path, path: Path, passphrase: Callable[[], str], complete: Callable[[Draft], None] = require_no_database
+    file: Path,
+    path: Path,
+    passphrase: Callable[[], str],
+    complete: Callable[[RestoreDraft], None] = require_no_database,
 ) -> RestoredNodeDirectory:
     """Restore a whole node directory from a backup, or only the database if the other files still exist.
 
@@ -412,7 +415,7 @@ def _restore(
     header: _BackupHeader,
     node_dir: NodeDirectory,
     files: dict[str, str],
-    complete: Callable[[Draft], None],
+    complete: Callable[[RestoreDraft], None],
 ) -> str | None:
     """Restore a node's database and any missing files, and return the node's address as a voter.
 
@@ -432,7 +435,7 @@ def _restore(
         parent = next(filter(Path.exists, parents), node_dir.path.parent)
         draft = Path(stack.enter_context(TemporaryDirectory(prefix=prefix, dir=parent))) / "ledger.db"
         epoch = _replay(file, stream, genesis, header, draft)
-        complete(Draft(draft, genesis, node_dir, files))
+        complete(RestoreDraft(draft, genesis, node_dir, files))
         for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
             subdirectory.mkdir(mode=0o700, exist_ok=True)
         # config.toml is last, so that an interrupted restore can be repeated.

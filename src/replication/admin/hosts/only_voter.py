@@ -33,7 +33,7 @@ from replication._util.errors import ConfigError
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.times import host_time_ms
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backups import Draft, require_no_database
+from replication.admin.hosts.backups import RestoreDraft, require_no_database
 from replication.admin.hosts.recovery import (
     RecoverySource,
     merge_epochs,
@@ -103,7 +103,7 @@ class OnlyVoter:
         sources: All sources, including `log`, oldest first.
     """
 
-    draft: Draft
+    draft: RestoreDraft
     name: str
     key: SigningKey
     log: RecoverySource
@@ -249,7 +249,7 @@ def _effect(hold: Hold) -> tuple[str, str, Restriction | None]:
     return hold.action, hold.target, hold.restriction
 
 
-def examine(draft: Draft, gates: Sequence[Path]) -> OnlyVoter | None:
+def examine(draft: RestoreDraft, gates: Sequence[Path]) -> OnlyVoter | None:
     """Verify the sources of a restore, and return None if the node is not the only voter. Nothing is changed.
 
     Args:

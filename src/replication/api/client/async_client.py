@@ -51,12 +51,12 @@ from replication.errors import (
     UsageError,
     VerificationError,
 )
+from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.records import AuditEventType, Header, Signed
 from replication.protocol.schema.restrictions import Restriction, restriction_error
 from replication.protocol.verify.certificate import CertificateReport, claimed_block, verify_certificate
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.errors import OutgrownError
 
 T = TypeVar("T")
 

@@ -19,9 +19,10 @@ from replication._util.limits import MAX_LINE_BYTES
 from replication.cli.common.output import note
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
+from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.errors import OutgrownError, read
+from replication.protocol.verify.errors import read
 from replication.protocol.verify.export import Export, verify_export
 from replication.protocol.verify.genesis_file import load_genesis
 

@@ -207,7 +207,10 @@ COMMANDS: Final[Commands] = {
         "node pin": (".operations.node_pins:pin", "Allow a client's key to cast this node's vote remotely."),
         "node unpin": (".operations.node_pins:unpin", "Stop a client's key from casting this node's vote."),
         "node backup": (".operations.node:backup", "Back up a node to a file."),
-        "node restore": (".operations.node:restore", "Restore a node directory or its database from a backup."),
+        "node restore": (
+            ".operations.node:restore",
+            "Restore a node from a backup, or repair the only voter after a disk snapshot.",
+        ),
         "service": (
             "",
             """Run the services that enforce and announce decisions.
@@ -224,7 +227,7 @@ COMMANDS: Final[Commands] = {
         ),
         "service notify": (
             ".operations.service_notify:notify",
-            "Send chat, email or pager notifications about proposals.",
+            "Send chat, email or pager notifications about proposals and problems.",
         ),
         "service issue": (
             ".operations.service_issue:issue",

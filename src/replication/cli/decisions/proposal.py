@@ -24,8 +24,8 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
+from replication.protocol.errors import OutgrownError
 from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
-from replication.protocol.verify.errors import OutgrownError
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
 
 

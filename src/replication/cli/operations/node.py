@@ -250,7 +250,7 @@ def restore(
     new_backup = _new_backup(ctx, output)
     repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []
 
-    def complete(draft: backups.Draft) -> None:
+    def complete(draft: backups.RestoreDraft) -> None:
         if (voter := only_voter.examine(draft, gate or ())) is None:
             backups.require_no_database(draft)
             entered.pop("node_dir", None)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from replication.errors import VerificationError
+from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.records import Entry, Header
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.errors import OutgrownError
 from replication.protocol.verify.export import ExportChain
 
 

@@ -26,6 +26,7 @@ from replication._util.errors import MalformedError
 from replication._util.limits import PROTOCOL_VERSION
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import root_from_path
+from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -52,7 +53,7 @@ from replication.protocol.schema.records import (
     Rejoin,
     Signed,
 )
-from replication.protocol.verify.errors import OutgrownError, read, require
+from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.tally import Count, commit_quorum_size
 
 

@@ -11,10 +11,6 @@ from replication.errors import VerificationError
 T = TypeVar("T")
 
 
-class OutgrownError(VerificationError):
-    """A proof ends in an outgrown epoch. It may be genuine, so a caller can confirm its last block and try again."""
-
-
 def require(condition: object, message: str) -> None:
     """Raise `VerificationError` with `message` unless `condition` is true."""
     if not condition:

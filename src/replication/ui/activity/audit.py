@@ -12,10 +12,10 @@ from replication.api.messages import ProveVerdictsRequest
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import Decision
 from replication.errors import NotFoundError, RemoteError, ResponseError
+from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.permits import Permit
 from replication.protocol.verify.certificate import CertificateReport, verify_certificate
 from replication.protocol.verify.epochs import EpochChain, EpochProof
-from replication.protocol.verify.errors import OutgrownError
 from replication.protocol.verify.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall, review_outcome
 from replication.ui.activity.reports import CallReports, key_of

@@ -46,7 +46,7 @@ from replication.ui.notify.messages import (
     NotifySettings,
     next_batch,
 )
-from replication.ui.notify.watch import Report, Watch, due_reports, record
+from replication.ui.notify.watch import SentWarnings, Watch, due_reports, record
 
 POLL_INTERVAL_SECONDS: Final = 1.0
 """The interval between polls of the voters. The cost of a poll depends only on the number of open proposals."""
@@ -85,7 +85,7 @@ class NotificationService:
     is_pager: bool = False
     sent: dict[str, list[str]] = field(default_factory=dict)
     """The events already sent, by proposal id."""
-    reports: dict[str, Report] = field(default_factory=dict)
+    reports: dict[str, SentWarnings] = field(default_factory=dict)
     """The warnings already sent, by subject."""
 
     def close(self, subject: str, proposal: ProposalInfo) -> list[Notification]:
@@ -180,7 +180,7 @@ class Notifier:
         self._cluster = genesis_of(client.config).cluster[:12]
         if state.exists():
             try:
-                sent = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str] | Report]])
+                sent = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str] | SentWarnings]])
             except msgspec.DecodeError as error:
                 raise OperatorError(
                     f"The notification state file {state} is corrupt. Delete it to continue. Some notifications "
@@ -190,7 +190,7 @@ class Notifier:
                 saved = sent.get(service.key, {}).items()
                 # Release 0.4 kept its outages under "cluster". The names of reports start with "!".
                 service.sent = {key: item for key, item in saved if isinstance(item, list) and key != "cluster"}
-                service.reports = {key[1:]: item for key, item in saved if isinstance(item, Report)}
+                service.reports = {key[1:]: item for key, item in saved if isinstance(item, SentWarnings)}
                 self._watch.resume(service.reports)
 
     async def run(self) -> None:

@@ -47,7 +47,7 @@ OUTAGE: Final = "outage"
 _log = logging.getLogger(__name__)
 
 
-class Report(Struct, frozen=True):
+class SentWarnings(Struct, frozen=True):
     """The latest notification about a subject to one destination.
 
     Attributes:
@@ -81,7 +81,7 @@ class Watch:
         """How often each warning was present, less how often it was absent, from 1 to its value in `EXAMINATIONS`."""
         self._earlier: dict[str, ClusterStatus] = {}
 
-    def resume(self, reports: Mapping[str, Report]) -> None:
+    def resume(self, reports: Mapping[str, SentWarnings]) -> None:
         """Keep the warnings of an earlier run open until enough examinations show that they have ended.
 
         Until an examination confirms such a warning, it is a note, which causes no notification.
@@ -148,7 +148,7 @@ def _keys(finding: DoctorFinding, voters: Collection[str]) -> list[tuple[str, st
 
 
 def due_reports(
-    watch: Watch, reports: Mapping[str, Report], events: Collection[EventType], now_ms: int
+    watch: Watch, reports: Mapping[str, SentWarnings], events: Collection[EventType], now_ms: int
 ) -> list[Notification]:
     """Return a notification for each subject whose warnings have changed or need a reminder, within its budget.
 
@@ -161,7 +161,7 @@ def due_reports(
     due = []
     for subject in sorted({subject for subject, _ in watch.warnings} | reports.keys()):
         event = EventType.CLUSTER_UNAVAILABLE if subject == OUTAGE else EventType.WARNING
-        last = reports.get(subject, Report())
+        last = reports.get(subject, SentWarnings())
         warnings = {
             kind: item
             for (name, kind), item in watch.warnings.items()
@@ -175,8 +175,8 @@ def due_reports(
     return due
 
 
-def record(reports: dict[str, Report], notification: Notification, now_ms: int) -> None:
+def record(reports: dict[str, SentWarnings], notification: Notification, now_ms: int) -> None:
     """Store a notification that was delivered in a destination's `reports`, and charge it to its subject's budget."""
-    refill_ms = reports.get(notification.subject, Report()).refill_left(now_ms) + REFILL_MS
+    refill_ms = reports.get(notification.subject, SentWarnings()).refill_left(now_ms) + REFILL_MS
     messages = {kind: warning.message[:MAX_EVIDENCE_CHARS] for kind, warning in notification.warnings.items()}
-    reports[notification.subject] = Report(messages, now_ms, refill_ms)
+    reports[notification.subject] = SentWarnings(messages, now_ms, refill_ms)

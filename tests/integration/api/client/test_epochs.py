@@ -16,7 +16,7 @@ from tests.support.admin.issuer import free_address
 from tests.support.protocol.recorder import Recorder, make_genesis
 from tests.support.real_cluster import until
 
-from replication.api.client import AsyncClient, Client, ClientConfig, epochs, transport
+from replication.api.client import AsyncClient, Client, ClientConfig, transport
 from replication.api.client.epochs import KnownEpochs
 from replication.cli.common.main import ExitCode, main
 from replication.enforcer.gate.sources import node_sources
@@ -236,7 +236,7 @@ def test_sync_that_cannot_store_warns_once_and_changes_nothing(
         "deleted": lambda: shutil.rmtree(fake.directory),
         "conflicting history": lambda: file.write_bytes(remove(fake, "node-3").text),
         "damaged file": lambda: file.write_bytes(b"{"),
-        "full disk": lambda: monkeypatch.setattr(epochs, "atomic_write", fail),
+        "full disk": lambda: monkeypatch.setattr("replication.protocol.verify.genesis_file.atomic_write", fail),
     }
     obstacles[obstacle]()
     before = file.exists() and file.read_bytes()
