@@ -220,17 +220,17 @@ def test_comparison_of_copies_blames_only_the_fork_and_not_a_node_that_catches_u
 
 
 @pytest.mark.parametrize(
-    ("liars", "down", "is_accepted"), [("", "x2 x3", True), ("", "x1 x2 x3", False), ("m1", "", False)]
+    ("faulty", "down", "is_accepted"), [("", "x2 x3", True), ("", "x1 x2 x3", False), ("m1", "", False)]
 )
 def test_client_accepts_an_early_certificate_only_from_more_than_f_voters(
-    liars: str, down: str, is_accepted: bool
+    faulty: str, down: str, is_accepted: bool
 ) -> None:
     genuine, fork = grown(), forged()
 
     async def call(_request: object, node: str = "m1") -> object:
         if node in down:
             raise UnavailableError("The node is down.")
-        return SimpleNamespace(text=(fork if node in liars else genuine).certificate(1).decode())
+        return SimpleNamespace(text=(fork if node in faulty else genuine).certificate(1).decode())
 
     client: Any = object.__new__(AsyncClient)
     vars(client).update(_call=call, _call_once=call, config=SimpleNamespace(genesis=genuine.genesis))

@@ -303,17 +303,17 @@ def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
 def test_faulty_voter_can_neither_invent_nor_reopen_nor_hide_a_proposal(
     client: FakeClient, tmp_path: Path, action: str
 ) -> None:
-    liar, numbers = FakeClient(), count(100)
+    faulty, numbers = FakeClient(), count(100)
     real = client.open(1, action)
 
     def lie() -> dict[str, ProposalInfo]:
-        liar.proposals.clear()
-        liar.open(number := next(numbers), action)
+        faulty.proposals.clear()
+        faulty.open(number := next(numbers), action)
         if number % 3:
-            liar.open(1, action)
+            faulty.open(1, action)
         if number % 3 == 2:
-            liar.approve(real)
-        return liar.proposals
+            faulty.approve(real)
+        return faulty.proposals
 
     def is_done() -> bool:
         if approvers.received and next(numbers) > 600 and len(client.proposals) == 1:

@@ -131,17 +131,17 @@ def test_watch_with_lying_node_blames_no_other_voter_and_hides_nothing(
             return structs.replace(response, node_id="node-2", volume_shortfall_bytes=1)
         return response
 
-    for liar, lie, times in (
+    for faulty, lie, times in (
         ("node-4", impersonate, 1),
         ("node-1", slander, 1),
         ("node-1", lambda item: distort(item, chance), 20),
     ):
 
-        async def lying(self: Any, *arguments: Any, liar: str = liar, lie: Any = lie) -> AsyncIterator[Any]:
+        async def lying(self: Any, *arguments: Any, faulty: str = faulty, lie: Any = lie) -> AsyncIterator[Any]:
             async for response in send(self, *arguments):
-                yield lie(response) if self.endpoint.voter_id == liar else response
+                yield lie(response) if self.endpoint.voter_id == faulty else response
 
         monkeypatch.setattr(transport._EndpointChannel, "send", lying)
         monkeypatch.setattr("replication.ui.notify.watch._examinations", lambda _: 1)  # Every lie counts at once.
         for _ in range(times):
-            assert {key for key in examine(cluster, watch) if key[0] not in (liar, "cluster")} == {truth}
+            assert {key for key in examine(cluster, watch) if key[0] not in (faulty, "cluster")} == {truth}
