@@ -42,7 +42,15 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
     cluster.start()
     cluster.decide("agent-7")
     assert not examine(cluster, watch, 6)
-    assert all(status.voters[0].height for status in watch._earlier.values()), "a block ends the wait for commits"
+
+    def compared_heights() -> list[int]:
+        """Return each node's own height, because it learns the other heights later, from heartbeats."""
+        assert not examine(cluster, watch)
+        return [voter.height for node in cluster.ids for voter in watch._earlier[node].voters if voter.id == node]
+
+    before = max(compared_heights())
+    cluster.decide("agent-8")
+    until(lambda: min(compared_heights()) > before, "a block ends the wait for commits")
 
     cluster.stop("node-4")
     assert examine(cluster, watch, 5) == {("node-4", "unreachable"), ("cluster", "last-fault")}
