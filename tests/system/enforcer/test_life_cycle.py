@@ -24,6 +24,7 @@ from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication import Gate
 from replication.api.messages import ProposalInfo
+from replication.enforcer.permits.pending import PendingCalls
 from replication.enforcer.permits.requester import CallEvaluation
 from replication.errors import (
     AlreadyResumedError,
@@ -373,6 +374,32 @@ def test_call_closed_by_a_quarantine_is_a_new_call_after_the_release(cluster: Cl
         permits.permit("paroled", "pay", LARGE, conversation="a")
     assert caught.value.proposal_id == first.proposal_id
     assert pending(permits, "paroled", conversation="a").proposal_id != first.proposal_id
+
+
+def test_call_closed_by_a_quarantine_that_the_gate_learns_of_later_is_denied(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        call = ToolCall(agent="overtaken", tool="pay", arguments=encode_arguments(LARGE))
+        async with local_enforcer(cluster) as enforcer:
+            check, end, running = enforcer.gate.check, PendingCalls._end, enforcer.gate.check(call.agent)
+            stale = [running]
+
+            async def end_before_the_gate_knows(*arguments: Any) -> None:
+                """Let the gate show the hold only from its second check after the voters have closed the call."""
+                await asyncio.to_thread(until, lambda: not check(call.agent).allowed)
+                monkeypatch.setattr(Gate, "check", lambda _, agent: stale.pop() if stale else check(agent))
+                await end(*arguments)
+
+            monkeypatch.setattr(Gate, "check", lambda *_: running)
+            monkeypatch.setattr(PendingCalls, "_end", end_before_the_gate_knows)
+            with pytest.raises(PermitPendingError):
+                await enforcer.admit(call)
+            with pytest.raises(PermitDeniedError):
+                await asyncio.gather(enforcer.admit(call, WAIT_SECONDS), asyncio.to_thread(cluster.decide, call.agent))
+            assert not stale
+
+    asyncio.run(scenario())
 
 
 def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(

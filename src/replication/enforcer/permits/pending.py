@@ -350,6 +350,10 @@ class PendingCalls:
         step = call.step if is_overdue else ""
         if await self._store.run(partial(self._store.finish, stored, step=step, ending=StepEnding.EXPIRED)):
             require_running(self._gate, call)
+            if review.cause is TallyCause.BLOCKED:
+                for pause in EPOCH_PAUSES:  # The gate learns of the hold later than the ledger.
+                    await asyncio.sleep(pause)
+                    require_running(self._gate, call)
             if is_overdue:
                 raise call_error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
             if await self._is_voided(stored, review) or await self._is_outgrown(stored):

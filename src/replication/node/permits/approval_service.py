@@ -233,8 +233,10 @@ class ApprovalService:
 
     def _not_proposed(self, outcome: CommandOutcome) -> ApprovalStatus:
         """Return the status of a call whose proposal the ledger rejects."""
-        if outcome.reason in (Reason.CALL_TOO_OLD, Reason.AGENT_BLOCKED, Reason.REQUEST_ID_REUSED):
+        if outcome.reason in (Reason.CALL_TOO_OLD, Reason.REQUEST_ID_REUSED):
             return self._ended(outcome.message)
+        if outcome.reason == Reason.AGENT_BLOCKED:
+            return self._ended(outcome.message, TallyCause.BLOCKED)
         if outcome.reason == Reason.GRANT_REFUSED:
             return self._ended(outcome.message, TallyCause.GRANT_ENDED)
         return _unproposed(outcome.message, is_full=outcome.reason == Reason.TOO_MANY_PROPOSALS)

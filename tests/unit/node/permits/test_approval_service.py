@@ -22,7 +22,7 @@ from replication.node.permits.approval_service import MAX_WAITING_CALLS, Approva
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
-from replication.protocol.schema.records import Disclosure, Proposal
+from replication.protocol.schema.records import Disclosure, Proposal, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -94,6 +94,13 @@ def test_call_does_not_wait_behind_the_backlog_of_another_account() -> None:
     statuses = LedgerDriver(ClusterRules()).submit([*flood, "good"])
     assert statuses[-1].proposal_id == "prop-0002"
     assert [(status.decision, status.proposal_id) for status in statuses[-4:-1]] == [(Decision.PENDING, "")] * 3
+
+
+def test_call_of_a_quarantined_agent_ends_with_the_hold_as_its_cause() -> None:
+    driver = LedgerDriver(ClusterRules())
+    driver.builder.decide("quarantine", "evil")
+    (status,) = driver.submit(["evil"])
+    assert (status.decision, status.cause) == (Decision.NO_QUORUM, TallyCause.BLOCKED)
 
 
 def test_account_that_has_used_its_share_of_the_audit_log_is_refused_alone() -> None:
