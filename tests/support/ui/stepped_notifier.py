@@ -10,6 +10,7 @@ import sys
 from unittest.mock import patch
 
 from replication.api.client import ClientConfig
+from replication.api.client.config import followed_files
 from replication.cli.common.main import main
 from replication.ui.notify import notifier, watch
 
@@ -18,6 +19,8 @@ _examine = watch.Watch._examine
 
 async def _examine_on_request(self: watch.Watch, config: ClientConfig) -> None:
     await asyncio.to_thread(sys.stdin.readline)
+    if files := followed_files(config):
+        files.current(check_now=True)  # In the usual pause, the client would have noticed a renewed certificate.
     try:
         await _examine(self, config)
     finally:

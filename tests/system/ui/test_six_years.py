@@ -152,7 +152,10 @@ class Deployment:
         with ConnectionOptions(node_dir=self.root / "node-1").open() as client:
             expires_ms = 1000 * pki.expiry((self.root / CERTIFICATES[0]).read_bytes()).timestamp()
             until(lambda: client.status().certificate_expires_ms >= expires_ms, "the node uses its new certificate")
-        until(self.allows_call, f"calls work on day {day:.0f}")
+            until(
+                lambda: self.allows_call() and all(item.name != "sidecar" for item in client.status().overdue_clients),
+                f"calls work on day {day:.0f}, with the sidecar's new certificate",
+            )
 
     def run_quietly_until(self, day: float) -> None:
         while self.clock.day < day:
