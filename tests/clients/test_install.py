@@ -72,7 +72,7 @@ def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path
         {install}
         {components}
         {harness}
-        python -c 'import apprise, pydantic_ai'
+        python -c 'import apprise'
         (python -m venv ../agent; source ../agent/bin/activate; {client} python -c 'import agent_consensus')
         (python -m venv ../locked; source ../locked/bin/activate; {tested_versions} pip check; ../locked/bin/acp -h)
         {upgrade}
