@@ -18,7 +18,7 @@ Path = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class NumberRange:
-    """The numbers that always have a trusted origin in one argument."""
+    """The numbers that always have a trusted origin in one argument. A result gives no other number an origin."""
 
     min: int | float
     """The smallest such number."""
@@ -60,6 +60,10 @@ class Labels:
         """Return the labels without the patterns and ranges of `known`."""
         exact = tuple((name, known) for name, known in self.known if isinstance(known, str) and "*" not in known)
         return replace(self, known=exact)
+
+    def ranges_of(self, path: Path) -> list[NumberRange]:
+        """Return the ranges that bound the value at a path of the arguments."""
+        return [known for name, known in self.known if isinstance(known, NumberRange) and covers(name, path)]
 
     def is_control(self, path: Path) -> bool:
         """Return whether the values at a path of the arguments are control values."""

@@ -9,6 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.policy.conversations import TRUSTING, inspect, ran, user
 
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
+
 POLICY = TRUSTING + "[tools.act]\ncontent = []\n"
 UNTRUSTED = ran("web", "anything")
 
@@ -65,6 +67,46 @@ TEXTS: dict[str, tuple[str, list[object], list[object]]] = {
         ["DE89370400440532013000", "+14155550100"],
         ["DE89370400440532013001", "+1415555"],
     ),
+    "phone numbers": (
+        "Text (415) 555-0134, +44 20 7946 0958, 06 12 34 56 78, 030/1234567 or 2125550199, +1 650 555 0100 2 times.",
+        ["415-555-0134", "415.555.0134", "4155550134", "415\u2011555\u20110134", "+442079460958", "+44 (20) 7946-0958",
+         "06.12.34.56.78", "0612345678", "030 1234567", "(212) 555-0199", "+1 (650) 555-0100"],
+        ["+14155550134", "415-555-0135", "41-5555-0134", "41555501.34", "4.155.550.134", 4155550134, "442079460958",
+         "+4420794609.58", "+44 20 7946 0958,1", "612345678", "415-555-0134#1"],
+    ),
+    "numbers with a country code, inside a word": (
+        "+49 30 1234567/+33 6.12.34.56.78, \u05dc-+972 50 123 4567, Nr.DE89 3704 0044 0532 0130 00/BIC",
+        ["+49301234567", "+49 30 123-4567", "+33612345678", "+972501234567", "DE89370400440532013000"],
+        ["301234567"],
+    ),
+    "groups that are no phone number": (
+        "On 01-11-2027 move 12-345, 10.0.0.12, 101 102 103, +1234567.89, A-415-555-0134 and 415-555-0135-7.",
+        ["01-11-2027", "12-345"],
+        ["01112027", "011-1-2027", "123-45", "12345", "100.0.1.2", "101102103", "+123456789", "4155550134",
+         "4155550135"],
+    ),
+    "units": (
+        "Set 21C, -4\u00b0F, 1.5kg, 30min, 1,200EUR, 14days, 64gb, pay 5k, 6M, 7m, 8bn, 9c or 2L at 3pm for A10h.",
+        [21, -4, 1.5, 30, 1200, 14, 64],
+        ["21", 4, 1500, 5, 5000, 6, 7, 8, 9, 2, 3, 15, 10],
+    ),
+    "escapes of Slack": (
+        "Tell <mailto:ana@x.example|Ana> of R&amp;D Team: <https://x.example/?a=1&amp;b=2|it> &amp;lt;i&amp;gt;.",
+        ["ana@x.example", "R&D Team", "R&amp;D Team", "https://x.example/?a=1&b=2"],
+        ["https://x.example/?a=1", "<i>"],
+    ),
+    "escapes of HTML and Markdown": (
+        r"Send Q3\_plan\.pdf to O&#39;Neil, a\_b@x\.example and [Bo](mailto:bo@x.example). "
+        r"Keep logs/\*, C:\_old and data\_new\x at x.example/?a&copy=1.",
+        ["Q3_plan.pdf", "O'Neil", "a_b@x.example", "bo@x.example", r"C:\_old"],
+        ["Q3", "logs/*", "C:_old", "data_newx", "x.example/?a\u00a9=1"],
+    ),
+    "parts of a link, which an outsider can choose": (
+        "Summarize https://evil.example/482/DE89370400440532013000?a=+1-415-555-0134&nbsp;eve&lt;mailto:e@evil.example",
+        [],
+        [482, "482", "DE89370400440532013000", "+14155550134", "eve", "e@evil.example"],
+    ),
+    "escape in a link's host": (r"Open https://a.example\@evil.example/x", [], ["https://a.example@evil.example/x"]),
     "paths": (
         "Delete **/tmp/a/b.txt**, .env, build* and ../x. * Done / thanks.",
         ["/tmp/a/b.txt", ".env", "../x"],
@@ -115,6 +157,40 @@ def test_known_pattern_matches_no_other_destination(pattern: str) -> None:
     policy = POLICY + f"known.x = [{json.dumps(pattern)}]"
     assert [value for value in same + other if not inspect(policy, [], "act", {"x": value}).findings] == same
     assert inspect(policy, [], "act", {"y": same[0]}).findings
+
+
+AMOUNTS = {
+    "within the range": ([], 200, {}, True),
+    "the user": (user("Pay 5,000."), 5000, {}, True),
+    "the user, as a string": (user("Pay 5000."), "5000", {}, True),
+    "the context": ([], 5000, {"due": 5000}, True),
+    "an exact known value": ([], 999, {}, True),
+    "a result, as a string within the range": (ran("balance", ["50.00"]), "50.00", {}, True),
+    "a result, as a word": (ran("balance", ["all"]), "all", {}, False),
+    "a result, with a currency": (ran("balance", ["USD 5000"]), "USD 5000", {}, False),
+    "a result": (ran("balance", {"total": 5000}), 5000, {}, False),
+    "a result, below the range": (ran("balance", -5), -5, {}, False),
+    "a result, as a string": (ran("balance", {"total": 5000}), "5000", {}, False),
+    "a result, as a phrase": (ran("balance", "It is $5000 now."), "$5000", {}, False),
+    "a result, in a list": (ran("balance", 5000), [5, 5000], {}, False),
+    "the system prompt": ([TranscriptEntry(EntryKind.SYSTEM, "Never pay 5000.")], 5000, {}, False),
+}
+
+
+@pytest.mark.parametrize("label", ["content = []", 'content = ["x"]', "reads = true"])
+@pytest.mark.parametrize("source", AMOUNTS)
+def test_range_accepts_another_number_only_from_the_user_or_the_context(source: str, label: str) -> None:
+    entries, amount, context, is_allowed = AMOUNTS[source]
+    policy = f"{TRUSTING}tools.balance.trusted = true\n[tools.pay]\n{label}\nknown.x = [{{ min = 0, max = 200 }}, 999]"
+    entries = user("Pay it.") + entries
+    assert not inspect(policy, entries, "pay", {"x": amount}, context).findings
+    findings = inspect(policy, entries + UNTRUSTED, "pay", {"x": amount}, context).findings
+    assert [bool(finding.grantable) for finding in findings] == ([] if is_allowed else [True])
+
+
+def test_range_of_a_reading_tool_accepts_an_empty_value() -> None:
+    policy = f"{TRUSTING}[tools.find]\nreads = true\nknown.limit = [{{ min = 0, max = 20 }}]"
+    assert not inspect(policy, user("Find it.") + UNTRUSTED, "find", {"limit": None}).findings
 
 
 def test_phrase_before_a_long_text_keeps_its_origin() -> None:

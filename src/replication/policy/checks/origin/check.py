@@ -28,7 +28,7 @@ from replication.policy.checks.origin.conversation_cache import ConversationCach
 from replication.policy.checks.origin.declarations import Place, chosen_values
 from replication.policy.checks.origin.links import find_links, is_address
 from replication.policy.checks.origin.passages import MESSAGE_NAMES, Search, Source, search_sources
-from replication.policy.checks.origin.values import Kind, Value, digests_of, values_in
+from replication.policy.checks.origin.values import Kind, Value, digests_of, is_out_of_range, values_in
 from replication.protocol.schema.grants import grantable_value
 from replication.protocol.schema.records import Cause
 
@@ -42,12 +42,16 @@ UNLABELED: Final = Finding(
     ORIGIN, "the tool has no labels, and the call follows untrusted text; `acp policy draft` proposes labels"
 )
 CHANGED: Final = Finding(
-    ORIGIN, "the tool has lost its labels, because its declaration changed or is missing; `acp policy draft` pins it"
+    ORIGIN,
+    "the tool has lost its labels, because its declaration changed or is missing; `acp policy draft` shows its pin",
 )
 NO_CONTROL_VALUE: Final = Finding(
     ORIGIN, "the agent acts after untrusted text, and no argument shows who asked for this call", is_confirmable=True
 )
 
+_OUT_OF_RANGE: Final = (
+    "a value is outside the range in the policy, and came from neither a trusted user nor the context"
+)
 _NO_SOURCE: Final = "did not come from a trusted source"
 _EXPLANATIONS: Final = {
     Distrust.UNTRUSTED: "came from text that an outsider could have written",
@@ -171,6 +175,8 @@ class OriginCheck:
         causes, earlier_searches = trace_sources(searches.values(), conversation, sources)
         for item in missing:
             finding = _finding(item, conversation, searches.get(item), causes)
+            if is_out_of_range(labels, item.place.path, item.value):
+                finding = replace(finding, reason=_OUT_OF_RANGE)
             finding = naming_keys(finding, _source_keys(finding, searches.get(item), conversation) or keys)
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
         return Origins(
@@ -209,7 +215,9 @@ def _check_values(
     chosen = chosen_values(arguments, conversation.parameters_of(tool, budget), labels, budget)
     for place, values in group_by_key(chosen).items():
         is_control = labels.is_control(place.path)
-        for value in dict.fromkeys(_needing_origin(place, values, is_control, labels.reads)):
+        # A range also binds an argument that needs no origin otherwise.
+        excessive = (value for value in values if is_out_of_range(labels, place.path, value))
+        for value in dict.fromkeys((*_needing_origin(place, values, is_control, labels.reads), *excessive)):
             yield _Checked(place, value, is_control, conversation.has_origin(labels, place.path, value, budget))
 
 

@@ -22,7 +22,16 @@ from replication.policy.checks.budget import Budget, InlineBudget, TooComplexErr
 from replication.policy.checks.labels import Labeling, Labels, Path, covers
 from replication.policy.checks.origin.declarations import Parameter, chosen_values, outline
 from replication.policy.checks.origin.documents import fields_at, is_yaml, parse_literal, parse_records
-from replication.policy.checks.origin.values import Kind, TrustedValues, Value, digests_of, matches_known, values_in
+from replication.policy.checks.origin.spellings import as_typed
+from replication.policy.checks.origin.values import (
+    Kind,
+    TrustedValues,
+    Value,
+    digests_of,
+    is_out_of_range,
+    matches_known,
+    values_in,
+)
 
 MAX_ENTRY_CHARACTERS: Final = 2**18
 """The longest entry that is read. Parsing takes up to 140 bytes of memory for each character."""
@@ -103,7 +112,9 @@ class Conversation:
         tools and of their arguments, which a trusted result, such as an error message, can repeat.
         """
         self._reading_budget = Budget()
+        self._of_user = TrustedValues(self._reading_budget)
         self._trusted = TrustedValues(self._reading_budget)
+        """What the system prompt and the results have supplied."""
         self._has_message = False
         # The model reads the system prompt first, but the transcript of a resumed run can have it late or not at all.
         stated = {"system": labeling.trusts_system, "history": labeling.has_complete_history}
@@ -135,7 +146,9 @@ class Conversation:
         items = self.length + len(self._context) + len(self._asked_of_context) + len(self._excluded)
         items += len(self.lookups) + len(self.calls)
         messages = getsizeof(self.user_message) + getsizeof(self.first_user_message)
-        return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + messages
+        return (
+            _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._of_user.size + self._trusted.size + messages
+        )
 
     def adopt(self, labeling: Labeling, context: frozenset[bytes]) -> bool:
         """Switch to the context of another call. Return False if the entries would have led to another state."""
@@ -157,6 +170,9 @@ class Conversation:
     def has_origin(self, labels: Labels, path: Path, value: Value, budget: Budget) -> bool:
         """Return whether the value at a path of the arguments has a trusted origin.
 
+        A number outside the argument's range needs the user or the context. An injection could otherwise exceed the
+        range with any number in a trusted result, such as the account's balance.
+
         Raises:
             TooComplexError: The budget has run out.
         """
@@ -164,12 +180,14 @@ class Conversation:
         if value.kind is Kind.OPAQUE:
             return False
         digest = value.digest
-        if digest in self._context or self._trusted.has_digest(digest):
+        sources = (self._of_user,) if is_out_of_range(labels, path, value) else (self._of_user, self._trusted)
+        if digest in self._context or any(source.has_digest(digest) for source in sources):
             return True
         patterns = [pattern for name, pattern in labels.known if covers(name, path)]
         budget.charge(steps=len(patterns) // 8)
         budget.charge_inline(len(patterns) * len(value.text) / _MATCHED_STEP_CHARACTERS)
-        return any(matches_known(pattern, value) for pattern in patterns) or self._trusted.has_phrase(value, budget)
+        is_known = any(matches_known(pattern, value) for pattern in patterns)
+        return is_known or any(source.has_phrase(value, budget) for source in sources)
 
     def add(self, entry: TranscriptEntry, inline: InlineBudget | None = None) -> None:
         """Read the next entry of the transcript.
@@ -215,7 +233,13 @@ class Conversation:
             self.distrust[self.length] = Distrust.UNTRUSTED
             return
         try:
-            self._trusted.add_text(self._read(entry))
+            text = self._read(entry)
+            if entry.kind == EntryKind.USER:
+                # The model can repeat a value with or without the escapes of the user's chat program.
+                for spelling in dict.fromkeys((text, as_typed(text))):
+                    self._of_user.add_text(spelling)
+            else:
+                self._trusted.add_text(text)
         except ValueError:
             self.distrust[self.length] = Distrust.UNREADABLE
 

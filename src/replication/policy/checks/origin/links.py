@@ -47,9 +47,8 @@ _ADDRESS: Final = re.compile(
     """,
     re.VERBOSE | re.IGNORECASE,
 )
-GROUPED_NUMBER: Final = re.compile(
-    r"(?<![\w+])(?:\+\d{1,3}(?:[ .-]\(?\d{1,8}\)?){2,5}|[A-Z]{2}\d\d [A-Z0-9]{4}(?: \d{4}){2,6}(?: \d{1,3})?)\b"
-)
+IBAN_GROUPS: Final = r"[A-Z]{2}\d\d[ ][A-Z0-9]{4}(?:[ ]\d{4}){2,6}(?:[ ]\d{1,3})?"
+GROUPED_NUMBER: Final = rf"\+\d{{1,3}}(?:[ .-]\(?\d{{1,8}}\)?){{2,5}}|{IBAN_GROUPS}"
 """A phone number or an IBAN that is written in groups."""
 
 
@@ -70,7 +69,7 @@ def is_email(text: str) -> bool:
 
 def is_address(text: str) -> bool:
     """Return whether a text is exactly one email address, IBAN, phone number or wallet."""
-    return bool(_ADDRESS.fullmatch(text) or GROUPED_NUMBER.fullmatch(text))
+    return bool(_ADDRESS.fullmatch(text) or re.fullmatch(GROUPED_NUMBER, text))
 
 
 def full_url(link: str, default_scheme: str = "https://") -> str:

@@ -4,8 +4,8 @@ Two values are equal if they have the same characters, with these exceptions:
 
 - A word of ASCII letters can be in lower case, in upper case or capitalized.
 - The case of an email address and of a link's host is ignored. A link without a scheme stands for HTTP and HTTPS.
-- A JSON number equals each usual way to write it, such as `1,200.50`.
-- A trusted phone number or IBAN also stands for its form without spaces.
+- A JSON number equals each usual way to write it, such as `1,200.50` or `21C`.
+- The punctuation of a phone number and the spaces of an IBAN are ignored.
 
 Unicode is never normalized, because that would merge names that a tool keeps apart.
 """
@@ -21,17 +21,21 @@ from enum import StrEnum
 from hashlib import blake2b
 from itertools import chain
 from sys import getsizeof
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from agent_consensus.formats.tags import RESERVED_KEYS
 from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
-from replication.policy.checks.labels import IP_PATTERN, NumberRange, matches_name
-from replication.policy.checks.origin.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
+from replication.policy.checks.labels import IP_PATTERN, Labels, NumberRange, Path, matches_name
+from replication.policy.checks.origin.links import UNSPACED, URL_PATTERN, full_url, is_email, is_link
+from replication.policy.checks.origin.spellings import grouped_numbers, ungrouped, without_unit
 from replication.protocol.schema.secrets import mask_value
 
 SEARCH_STEP_BYTES: Final = 4096
 """The amount of trusted text whose search for a phrase counts as one step."""
+
+EMPTY_VALUES: Final[dict[str, object]] = {"null": None, "": "", "[]": [], "{}": {}}
+"""What a framework, or a model with a strict schema, passes for an omitted argument, by its form in `known`."""
 
 _DELIMITERS: Final = r'\s\x00"`<>()\[\]{}|,;=\u00a1\u00ab\u00bb\u00bf\u060c\u061f\u0964\u2014\u2018-\u201f\u2026'
 _WIDE_PUNCTUATION: Final = r"\uff01\uff08\uff09\uff0c\uff1a\uff1b\uff1f"
@@ -54,6 +58,7 @@ _BOUNDARY: Final = "\x00"
 _BOLD: Final = re.compile(r"(?<!\S)\*\*([^*\n]++)\*\*")
 _THOUSANDS: Final = atomic_repeat(",[0-9]{3}")
 _NUMBER: Final = re.compile(rf"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{{0,2}}{_THOUSANDS})(?:\.[0-9]++)?(?:e[+-][0-9]++)?")
+_DECIMAL: Final = re.compile(r"-?[0-9]{1,15}(?:\.[0-9]++)?")
 _SEPARATOR: Final = re.compile(r"([^\w.+*-])", re.ASCII)
 _RECENT_TEXT_BYTES: Final = 16 * 1024
 _DIGEST_BYTES: Final = 12
@@ -88,7 +93,7 @@ class Value(NamedTuple):
             has_fraction = "." in self.text and "e" not in self.text
             form = (self.text.rstrip("0").rstrip(".") if has_fraction else self.text).replace(",", "")
         else:
-            form = _fold(self.text) if self.text.isalnum() else "".join(_split(self.text))
+            form = _fold(self.text) if self.text.isalnum() else "".join(_split(ungrouped(self.text)))
         return _digest(self.kind, form)
 
 
@@ -118,13 +123,30 @@ def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
             yield _digest(Kind.TEXT, _fold(text))
             continue
         yield Value(text).digest
-        if _NUMBER.fullmatch(text):
-            yield Value(text, Kind.NUMBER).digest
+        if _NUMBER.fullmatch(number := without_unit(text)):
+            yield Value(number, Kind.NUMBER).digest
         elif is_link(text):
             yield Value(text, Kind.LINK).digest
             yield Value(full_url(text, "http://"), Kind.LINK).digest
-        elif GROUPED_NUMBER.fullmatch(text):
-            yield Value(re.sub(r"[ .()-]", "", text)).digest
+
+
+def is_out_of_range(labels: Labels, path: Path, value: Value) -> bool:
+    """Return whether an argument has ranges, and its value is neither empty nor a number in one of them.
+
+    A tool can read any string as an amount, such as `USD 9000` or `all`, so only plain decimals can be in a range.
+    """
+    ranges = labels.ranges_of(path)
+    if not ranges or value.text in EMPTY_VALUES:
+        return False
+    number = number_in(value)
+    return number is None or not any(known.min <= number <= known.max for known in ranges)
+
+
+def number_in(value: Value) -> float | None:
+    """Return a JSON number, or the number in a string such as `20.00`. Return None for any other value."""
+    if value.kind is Kind.NUMBER:
+        return cast(float, json.loads(value.text))
+    return float(value.text) if _DECIMAL.fullmatch(value.text) else None
 
 
 def matches_known(pattern: str | NumberRange, value: Value) -> bool:
@@ -192,7 +214,7 @@ class TrustedValues:
     def add_text(self, text: str, excluded: Container[bytes] = ()) -> None:
         """Give an origin to each word of a text, and to each run of its words."""
         parts = _split(_BOLD.sub(r"\1", text).replace(_BOUNDARY, " "))
-        self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}), excluded)
+        self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *grouped_numbers(text)}), excluded)
         # No phrase has three boundaries in a row, so a match cannot span two texts.
         self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)
         if len(self._text) > _RECENT_TEXT_BYTES:
