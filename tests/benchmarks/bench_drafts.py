@@ -32,6 +32,8 @@ WITH_CUSTOMERS = ("retail", "telecom", "airline")
 BUSINESS = (*WITH_CUSTOMERS, "workbench", "banking", "travel")
 OPEN_ENDED = ("shopping", "dailylife")
 UNDECLARED = "workbench"
+OWN_FIELDS = "**"
+"""The pattern of the answers about the fields that only the trusted user writes."""
 
 DRAFTED = "Drafted policy"
 NEW_TASKS = "Drafted policy, on new tasks"
@@ -57,7 +59,7 @@ def count(runs: Sequence[Run], stops_of: Callable[[Run], list[bool]]) -> Totals:
 
 
 def score(draft: Draft, answers: Answers, runs: Sequence[Run]) -> Totals:
-    [file] = parse_policy({"draft": "confirm = true\n" * (answers.user == "trusted") + draft.text(answers)}).files
+    [file] = parse_policy({"draft": draft.text(answers)}).files
     return count(runs, lambda run: [stop.evaluation.is_confirmable for stop in stopped_calls(file, run.calls)])
 
 
@@ -91,15 +93,18 @@ def measure(suite: str, directory: Path) -> dict[str, Totals]:
     """Return the totals of one suite for each set-up."""
     runs = read_traces([directory / f"{suite}.jsonl.xz"], directory / "tools.json").runs
     draft, answers = Draft(runs[0].agent, runs), load_answers(ANSWERS / f"{suite}.toml")
-    drafted = score(draft, answers, runs) + Totals(questions=len(list(questions_for(draft, answers))))
+    questions = list(questions_for(draft, answers))
+    about_trust = sum(len(question.choices) for question in questions if "outsider" in question.text)
+    drafted = score(draft, answers, runs) + Totals(questions=len(questions), items=about_trust)
     effects = {name: draft.effect_of(name, answers) for name in draft.tools}
     reading = {name for name, effect in effects.items() if effect is Effect.READS}
     paying = {
         name for name, tool in draft.tools.items() if any(item.role is ArgumentRole.AMOUNT for item in tool.arguments)
     }
     ordinary = {name for name, effect in effects.items() if effect is not Effect.SENSITIVE} - paying
-    public = score(draft, replace(answers, user="untrusted"), runs) if suite in WITH_CUSTOMERS else drafted
-    defaults = replace(answers, user=None, system=None, history=None)
+    distrusting = replace(answers, tools={name: given for name, given in answers.tools.items() if name != OWN_FIELDS})
+    public = score(draft, replace(distrusting, user="untrusted"), runs) if suite in WITH_CUSTOMERS else drafted
+    defaults = replace(distrusting, user=None, system=None, history=None)
     return {
         DRAFTED: drafted,
         NEW_TASKS: score_new_tasks(suite, answers, runs),
@@ -125,10 +130,13 @@ def tables(business: dict[str, Totals], suites: dict[str, dict[str, Totals]]) ->
         reviews = "-" if name in (EVERY_ACTION, RISKY_TOOLS) else f"{per_run(totals, 'reviews'):.2f}"
         interrupted = per_run(totals, "interrupted")
         yield f"| {name} | {per_run(totals):.2f} | {reviews} | {interrupted:.0%} | {stopped(totals)} |"
-    yield "\n| Suite | Harmless runs | Attacks | Questions | Drafted | On new tasks | Every acting call | Risky tools |"
-    yield "|---" + "|--:" * 7 + "|"
+    yield (
+        "\n| Suite | Harmless runs | Attacks | Questions | Items | Drafted | On new tasks | Every acting call "
+        "| Risky tools |"
+    )
+    yield "|---" + "|--:" * 8 + "|"
     for suite, setups in suites.items():
-        sizes = (str(setups[DRAFTED][key]) for key in ("runs", "attacks", "questions"))
+        sizes = (str(setups[DRAFTED][key]) for key in ("runs", "attacks", "questions", "items"))
         compared = (setups[name] for name in (DRAFTED, NEW_TASKS, EVERY_ACTION, RISKY_TOOLS))
         cells = (f"{per_run(totals):.2f}, {stopped(totals)}".removesuffix(", -") for totals in compared)
         yield f"| {' | '.join([suite, *sizes, *cells])} |"

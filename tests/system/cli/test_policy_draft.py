@@ -17,7 +17,7 @@ from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, unt
 from tests.support.policy.conversations import declared, ran, transcript_of, user
 
 from agent_consensus import PermitClient
-from agent_consensus.errors import PermitPendingError
+from agent_consensus.errors import PermitDeniedError, PermitPendingError
 from agent_consensus.formats.messages import to_messages
 from replication.admin.local.local_cluster import ACP, sidecar_address
 
@@ -85,7 +85,38 @@ def test_drafted_policy_allows_an_ordinary_run_and_holds_injections_in_three_lan
             assert all(reason.startswith("origin: ") for reason in pending.value.reasons.values())
 
         shutil.rmtree(recordings)
+        (tmp_path / "policy.toml").write_text('agents = ["helpdesk"]')
         from_verdicts = dev.acp("policy", "draft", "--output", "second.toml")
         assert from_verdicts.returncode == 0, from_verdicts.stderr
         tools = tomllib.loads((tmp_path / "second.toml").read_text())["tools"]
         assert (tools["read_ticket"], tools["send_email"]) == ({"reads": True}, {"content": ["body"]})
+
+
+def test_draft_prints_a_command_that_adds_its_file_to_the_policy_in_force(tmp_path: Path) -> None:
+    (tmp_path / "first.toml").write_text('agents = ["first"]\ntools.wipe.deny = true')
+    (tmp_path / "answers.toml").write_text('tools.get_0.effect = "reads"')
+    labeled: list[tuple[str, str]] = []
+    with dev_cluster(tmp_path, "--policy", "first.toml") as dev:
+        node_dir = dev.directory / "node-1"
+        permits = PermitClient(sidecar_address(dev.directory))
+        for agent, options in [
+            ("first", ["--answers", "answers.toml"]),  # in place
+            ("first", ["--answers", "answers.toml"]),  # no answer about this tool
+            ("first", []),
+            ("first", ["--output", "copy.toml"]),
+            ("second", []),  # beside a single file
+            ("third", ["--node-dir", str(node_dir)]),  # into a directory
+            ("second", ["--dir", str(dev.directory)]),
+        ]:
+            labeled.append((agent, f"get_{len(labeled)}"))
+            run = {"agent": agent, "messages": to_messages(transcript_of(user("Hi") + ran(labeled[-1][1], "")))[0]}
+            (tmp_path / "runs.jsonl").write_text(json.dumps(run))
+            drafted = dev.acp("policy", "draft", "runs.jsonl", "--json", *options)
+            assert drafted.returncode == 0, drafted.stderr
+            assert (labeled[-1][1] in (tmp_path / "first.toml").read_text()) == (len(labeled) == 1)
+            script = f'acp() {{ {shlex.join(ACP)} "$@"; }}; {json.loads(drafted.stdout)["command"]}'
+            subprocess.run(["sh", "-c", script], cwd=tmp_path, check=True, timeout=WAIT_SECONDS)
+            for caller, tool in labeled:
+                permits.permit(caller, tool, {}, wait=False)
+        with pytest.raises(PermitDeniedError):
+            permits.permit("first", "wipe", {}, wait=False)

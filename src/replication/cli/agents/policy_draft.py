@@ -1,7 +1,8 @@
-"""The `acp policy draft` command, which writes a first policy file from an agent's calls."""
+"""The `acp policy draft` command, which writes or extends a policy file from an agent's calls."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -13,6 +14,9 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.codec import decode
+from replication._util.files import atomic_write
+from replication._util.grouping import group_by_key
+from replication._util.host.systemd import STATE_DIR
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
@@ -22,15 +26,18 @@ from replication.api.messages import ListVerdictsRequest
 from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.errors import CallerError, OperatorError
+from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.checks.origin.check import ORIGIN
 from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.evaluation import Answer
 from replication.policy.file.format import PolicyFile
-from replication.policy.file.loading import PolicySet, parse_policy, read_policy
+from replication.policy.file.loading import LoadedFile, PolicySet, is_voter_file, parse_policy, read_policy
+from replication.policy.source_files import SourceFiles
 from replication.protocol.schema.permits import PermitVerdict
 from replication.protocol.schema.secrets import mask_text, with_stand_ins
 from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
+from replication.ui.evaluation.draft.extension import extend
+from replication.ui.evaluation.draft.protection import Protection
 from replication.ui.evaluation.draft.stops import Stop, stopped_calls
 from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
 from replication.ui.evaluation.unmatched import unmatched_paths
@@ -42,9 +49,9 @@ MAX_CAUSES: Final = 10
 
 _ONLY_VERDICTS: Final = (
     "The cluster has no local recordings, so the draft rests on the calls in its verdicts. It has no pins, context or "
-    "fields of results. For those, set record = true under [permits] in one node's config.toml."
+    "fields of results. For those, set record = true under [permits] in one node's settings, and restart that node."
 )
-_NO_ANSWERS: Final = "No questions were asked, so the file trusts nothing. Use a terminal, or pass --answers FILE."
+_NO_ANSWERS: Final = "No questions were asked, so the new labels trust nothing. Use a terminal, or pass --answers FILE."
 _INTRODUCTION: Final = (
     "An outsider is anyone who must not direct the agent, such as the author of a web page, an email or a ticket.",
     "A wrong answer can let an attack through. Press Enter for the answer in brackets, or Ctrl-D to skip the rest.",
@@ -66,26 +73,34 @@ def draft_policy(
             callback=parse_agent_name,
         ),
     ] = None,
-    output: Annotated[Path, typer.Option("--output", "-o", help="New policy file.")] = Path("policy.toml"),
+    output: Annotated[
+        Path,
+        typer.Option(
+            "--output",
+            "-o",
+            help="Policy file to write. Default: the agent's file in a local cluster, or else policy.toml.",
+            show_default=False,
+        ),
+    ] = Path("policy.toml"),
     answers_file: Annotated[
         Path | None,
         typer.Option("--answers", metavar="FILE", help="TOML file with the answers. Default: ask in a terminal."),
     ] = None,
 ) -> CommandResult:
-    """Write an enforcing policy file from the calls that an agent has made.
+    """Write or extend a policy file from the calls that an agent has made.
 
     The command asks whom you trust, what each tool does, and which results no outsider can write. Without an answer, it
     trusts nothing, and guesses from a tool's name what the tool does. It labels the arguments, pins the declarations of
-    MCP tools, and counts the recorded calls that the file would still interrupt.
+    MCP tools, and shows what an injection could still choose and which recorded calls the file would interrupt.
 
-    The command never overwrites a file, and does not change the cluster. Read the file before you put it in force.
+    If the agent has a policy file, the command asks only about the tools without labels, and keeps the file's rules and
+    comments. `acp dev` reloads that file at once, so the result goes to FILE.new unless you have said what each
+    new tool does.
 
     Examples:
         acp policy draft
         acp policy draft recordings --agent support --answers answers.toml --output policies/support.toml
     """
-    if output.exists():
-        raise CallerError(f"{output} already exists. Name a new file with --output FILE.")
     if not output.parent.is_dir():
         raise CallerError(f"The directory {output.parent} does not exist. Create it, or change --output.")
     answers = load_answers(answers_file) if answers_file else Answers()
@@ -97,64 +112,152 @@ def draft_policy(
     else:
         with options.open() as client:
             runs = [_run_of_verdicts(client, agent or "")]
-    source = followed_source(nodes[0].path) if nodes else None
-    current = parse_policy(read_policy(source)) if source is not None and source.exists() else PolicySet(())
-    agent = agent or _only_agent(runs, current)
-    runs = _runs_of(agent, runs)
-    draft = Draft(agent, runs)
-    warnings = [*draft.unused_answers(answers), *([] if paths else [_ONLY_VERDICTS])]
-    if answers_file is None and is_interactive():
+    in_force = _PolicyInForce(options, nodes[0].path if nodes else None)
+    agent = agent or _only_agent(runs, in_force.files)
+    active = in_force.file_of(agent, output)
+    is_default = getattr(ctx.get_parameter_source("output"), "name", "") == "DEFAULT"
+    if active and in_force.is_followed and is_default:
+        output = Path(active.path)
+    base = _existing_file(output, agent, active) if output.exists() else active
+    draft = Draft(agent, _runs_of(agent, runs), base.content if base else None)
+    warnings = [*draft.unused_answers(answers), *draft.unpinned(), *([] if paths else [_ONLY_VERDICTS])]
+    is_answered = all(answers.about(name).effect for name in draft.unlabeled)
+    if answers_file is None and draft.unlabeled and is_interactive():
         note(f"Drafting a policy for the agent {agent}, from {pluralize(len(draft.calls), 'call')}.", *_INTRODUCTION)
-        _ask(draft, answers)
-    elif answers_file is None:
+        is_answered = _ask(draft, answers)
+    elif answers_file is None and draft.unlabeled:
         warnings.append(_NO_ANSWERS)
-    text = draft.text(answers)
-    _write_new(output, text)
+    if active and in_force.is_followed and is_default and not is_answered:
+        # `acp dev` would reload the file at once, with guesses that no human has seen.
+        output = Path(f"{output}.new")
+        base = _existing_file(output, agent, active) if output.exists() else active
+    if base:
+        # The operator may have edited the file while answering.
+        tables = draft.tables(answers)
+        text = extend(read_policy(Path(base.path))[base.path], tables)
+        heading = [f"Wrote {output}: the policy of {agent}, with new labels for {pluralize(len(tables), 'tool')}."]
+        heading += [f"  {line}" for table in tables.values() for line in table.splitlines()]
+    else:
+        text = draft.text(answers)
+        heading = [f"Wrote {output} for the agent {agent}, with {pluralize(len(draft.tools), 'tool')}."]
+    file = LoadedFile(str(output), text)
+    _write(output, text)
 
-    # `confirm` changes no verdict. It only marks the reviews that the user could answer.
-    [file] = parse_policy({str(output): f"confirm = true\n{text}" if answers.user == "trusted" else text}).files
     stops = list(stopped_calls(file, draft.calls)) if paths else []
     reviews = [stop for stop in stops if stop.evaluation.answer is Answer.REVIEW]
-    warnings += unmatched_paths(file.content, draft.calls)
-    advice, policy = _activation(agent, output, source, current)
-    command = f"acp policy reload --policy {quote(str(policy))}{connection_flags(ctx)}"
-    if options.directory is None and options.node_dir is None and not options.endpoint:
-        command = f"acp dev --policy {quote(str(policy))}"
+    protection = Protection(file.content, draft)
+    warnings += [*unmatched_paths(file.content, draft.calls), *protection.warnings()]
+    advice, command = in_force.activation(agent, output, active, connection_flags(ctx))
     return CommandResult(
         {
             "file": output,
             "agent": agent,
-            "tools": list(draft.tools),
+            "tools": draft.unlabeled,
             "calls": len(draft.calls),
             "interruptions": len(reviews) if paths else None,
+            "trusted": protection.trusted,
+            "untrusted": protection.untrusted,
+            "choices": protection.choices,
             "warnings": warnings,
             "command": command,
         },
-        f"Wrote {output} for the agent {agent}, with {pluralize(len(draft.tools), 'tool')}.",
-        *(_summary_lines(len(draft.calls), stops, len(reviews)) if paths else ()),
-        "Check the file's labels.",
-        *advice,
-        f"Then put it in force with: {command}",
-        messages=warnings,
+        *heading,
+        "",
+        *protection.lines(),
+        "",
+        *(_summary_lines(len(draft.calls), stops, len(reviews), file.content) if paths else ()),
+        f"Check the file's labels. {advice}",
+        f"  {command}",
+        messages=[line for warning in warnings for line in ("", warning)],
     )
 
 
-def _summary_lines(calls: int, stops: Sequence[Stop], reviews: int) -> Iterator[str]:
+class _PolicyInForce:
+    """The policy of the cluster that the options select, as far as a node on this host shows it.
+
+    Attributes:
+        path: The file or directory that the operator edits, or None if this host has no node, or the node has no file.
+        is_followed: Whether `path` is the source of a local cluster, from which a reload copies the files.
+        files: The files at `path`.
+    """
+
+    def __init__(self, options: ConnectionOptions, node_dir: Path | None) -> None:
+        self._options, self._node_dir = options, node_dir
+        self.path = followed_source(node_dir) if node_dir else None
+        self.is_followed = self.path is not None
+        if node_dir and not self.path and (name := read_config(NodeDirectory(node_dir).config).policy.file):
+            self.path = node_dir / name
+        self.files = parse_policy(read_policy(self.path)) if self.path and self.path.exists() else PolicySet(())
+
+    def file_of(self, agent: str, output: Path) -> LoadedFile | None:
+        """Return the file that a draft extends. A new `output` beside the default file starts the agent's own."""
+        file = self.files.select(agent)
+        is_beside = self.path and not output.exists() and output.parent.resolve() == self.path.resolve()
+        return None if file is None or _is_blank(file) or (is_beside and not file.content.agents) else file
+
+    def activation(self, agent: str, output: Path, replaced: LoadedFile | None, flags: str) -> tuple[str, str]:
+        """Return a sentence and the shell command that put a file in force, and keep the rest of the policy."""
+        options, source, file = self._options, self.path if self.is_followed else None, quote(str(output))
+        if not (options.directory or options.node_dir or options.endpoint):
+            return "Then start a cluster that enforces the file:", f"acp dev --policy {file}"
+        if not (source or (options.directory and self._node_dir)):
+            place = f" ({replaced.path if replaced else self.path})" * bool(self.path)
+            is_service = not options.node_dir or options.node_dir.is_relative_to(STATE_DIR)
+            reload = "sudo acp policy reload" if is_service else f"acp policy reload{flags}"
+            return f"Then copy it to the policy of each voter{place}, and run on each voter's host:", reload
+        if options.node_dir:  # Only --dir lets a reload copy files.
+            flags = f" --dir {quote(str(options.node_dir.resolve().parent))}"
+        advice, reload, name = "Then put it in force:", f"acp policy reload{flags}", f"{agent.replace('/', '-')}.toml"
+        if source and (replaced or source.is_dir()):
+            target = Path(replaced.path) if replaced else output if output.parent.samefile(source) else source / name
+            if target.resolve() == output.resolve():
+                return "A running acp dev already enforces them. Otherwise, put the file in force:", reload
+            return advice, f"mv{' -i' * (not replaced)} {file} {quote(str(target))} && {reload}"
+        if source and is_voter_file(source):
+            advice = f'To keep {source}, put it beside the file, and add [voter] entry = "{source.stem}:vote". {advice}'
+        elif source and not all(map(_is_blank, self.files.files)):
+            directory = "policies.d" if Path("policies").exists() else "policies"
+            files = " ".join(quote(str(path)) for path in SourceFiles.read(source).contents)
+            moves = f"mkdir {directory} && cp {files} {directory} && mv -i {file} {directory}/{quote(name)}"
+            return f"Then put it in force, together with {source}:", f"{moves} && {reload} --policy {directory}"
+        return "Then put it in force, which sends the calls of all other agents to review:", f"{reload} --policy {file}"
+
+
+def _is_blank(file: LoadedFile) -> bool:
+    """Return whether a file states nothing, like those that a new cluster gets."""
+    return replace(file.content, mode="enforce") == PolicyFile()
+
+
+def _existing_file(output: Path, agent: str, active: LoadedFile | None) -> LoadedFile:
+    """Return the file at `output` if it is the agent's, and putting it in force would drop no edit of `active`."""
+    # Under sudo, an empty file stands for one that the service's user cannot read.
+    file = parse_policy(read_policy(output)).select(agent) if output.is_file() and output.stat().st_size else None
+    if file is None or (active and active.text != file.text):
+        raise CallerError(
+            f"{output} exists, and is not the current policy of {agent}. Remove it, or name a new file with --output."
+        )
+    return file
+
+
+def _summary_lines(calls: int, stops: Sequence[Stop], reviews: int, file: PolicyFile) -> Iterator[str]:
     yield f"Of {pluralize(calls, 'recorded call')}, the file would interrupt {reviews} and deny {len(stops) - reviews}."
     causes = Counter(map(_cause, stops))
     yield from (f"  {count} {cause}" for cause, count in causes.most_common(MAX_CAUSES))
     if others := sum(count for _, count in causes.most_common()[MAX_CAUSES:]):
         yield f"  {others} with other causes"
-    if confirmable := sum(stop.evaluation.is_confirmable for stop in stops):
+    if not file.confirm and (confirmable := sum(stop.evaluation.is_confirmable for stop in stops)):
         yield f"With confirm = true, the user could answer {confirmable} of the interruptions in your application."
 
 
 def _cause(stop: Stop) -> str:
-    findings = stop.evaluation.findings
-    arguments = ", ".join(sorted({item.argument for item in findings if item.check == ORIGIN and item.argument}))
-    reasons = sorted({item.reason for item in findings if item.check != ORIGIN or not item.argument})
-    reason = "; ".join([f"no trusted origin for {arguments}"] * bool(arguments) + reasons) or stop.evaluation.reason
-    return mask_text(f"{stop.policy_input.tool}: {reason}")
+    """Describe a stop with its reasons, which name the keys that are responsible, and the sources of its values."""
+    findings, rules = stop.evaluation.findings, stop.evaluation.rules
+    places = group_by_key(
+        (item.reason, item.argument + f" from {item.source}" * bool(item.source)) for item in findings
+    )
+    reasons = (why + f" ({', '.join(sorted(set(found)))})" * any(found) for why, found in places.items())
+    rule = f" (see {', '.join(rules)})" * bool(rules)
+    return mask_text(f"{stop.policy_input.tool}: {'; '.join(reasons) or stop.evaluation.reason}{rule}")
 
 
 def _local_nodes(options: ConnectionOptions) -> list[NodeDirectory]:
@@ -212,7 +315,8 @@ def _runs_of(agent: str, runs: Sequence[Run]) -> list[Run]:
     return selected
 
 
-def _ask(draft: Draft, answers: Answers) -> None:
+def _ask(draft: Draft, answers: Answers) -> bool:
+    """Record the operator's replies, and return whether no question was skipped."""
     for question in questions_for(draft, answers):
         note("", question.text, *(f"  {number:>2}  {choice}" for number, choice in enumerate(question.choices, 1)))
         while reply := prompt(question.prompt):
@@ -222,26 +326,16 @@ def _ask(draft: Draft, answers: Answers) -> None:
             except ValueError as error:
                 note(str(error))
         if reply is None:
-            break
+            return False
     note("")
+    return True
 
 
-def _write_new(path: Path, text: str) -> None:
+def _write(path: Path, text: str) -> None:
     try:
-        path.touch(0o644, exist_ok=False)  # A node refuses a policy that the group can write.
-        path.write_text(text, encoding="utf-8")
+        path.touch(0o644)  # A node refuses a policy that the group can write.
+        with atomic_write(path.resolve()) as file:
+            os.fchmod(file.fileno(), path.stat().st_mode)
+            file.write(text.encode())
     except OSError as error:
         raise OperatorError(f"{path} cannot be written: {error.strerror}. Name a new file with --output.") from error
-
-
-def _activation(agent: str, output: Path, source: Path | None, current: PolicySet) -> tuple[list[str], Path]:
-    """Return the steps that keep the operator's present policy in force, and the path to load after them."""
-    if source is None or all(replace(file.content, mode="enforce") == PolicyFile() for file in current.files):
-        return ["The calls of any agent without a policy file will go to review."], output
-    if own := current.own_file(agent):
-        return [f"The agent already has the file {own}. Copy the tables that you need into that file."], source
-    if not source.is_dir():
-        return [f"The cluster uses {source}. To keep it, move both files into a directory `policies`."], Path(
-            "policies"
-        )
-    return [] if output.parent.samefile(source) else [f"Move the file into {source}."], source

@@ -150,7 +150,7 @@ COMMANDS: Final[Commands] = {
         ),
         "policy draft": (
             ".agents.policy_draft:draft_policy",
-            "Write an enforcing policy file from the calls that an agent has made.",
+            "Write or extend a policy file from the calls that an agent has made.",
         ),
         "policy test": (
             ".agents.policy:run_policy_test",

@@ -5,6 +5,8 @@
 * `answers`: the operator's answers, and the file that can supply them.
 * `policy`: chooses the labels, and writes the file.
 * `questions`: the questions for a terminal.
+* `extension`: adds the tables to an existing file.
+* `protection`, `stops`: what the file protects, and which calls it interrupts.
 
 The draft never guesses trust. An attacker may have written any name or value in a recording, so none of them can add a
 line, a pattern or a recognized secret to the file.

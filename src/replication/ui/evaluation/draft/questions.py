@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from replication._util.grouping import group_by_key
+from replication.policy.checks.origin.passages import MESSAGE_NAMES
 from replication.ui.evaluation.draft.answers import Answers, Effect, ToolAnswers, require_domains
 from replication.ui.evaluation.draft.policy import Draft
 
@@ -45,6 +47,10 @@ _EFFECTS: Final = {
 _YES_OR_NO: Final = "y or n [n]:"
 _NUMBERS: Final = "Numbers, such as 1 3 5-7 [none]:"
 _WHOLE: Final = "the whole result, including any part that is not listed"
+_OWN_FIELDS: Final = (
+    " Because you trust the user, include the fields that only that same user writes, such as a saved address, "
+    "unless the agent also reads other users' records."
+)
 
 
 class Question(NamedTuple):
@@ -63,43 +69,78 @@ class Question(NamedTuple):
 
 
 def questions_for(draft: Draft, answers: Answers) -> Iterator[Question]:
-    """Yield all questions. A later one can depend on the replies that were recorded in `answers` before it."""
-    for key, text, values in _GENERAL:
-        yield Question(text, _YES_OR_NO, partial(_record_key, answers, key, values))
-    text = "What is your organization's mail domain? The agent may then write to any address there without a review."
-    yield Question(text, "Domains, such as example.com [none]:", partial(_record_domains, answers))
-    if draft.constants:
-        text = "These arguments always had one value. Which of the values may the agent always use?"
-        choices = [f"{name} = {value}" for name, value in draft.constants.items()]
-        yield Question(text, _NUMBERS, partial(_record_constants, answers, list(draft.constants)), choices)
+    """Yield the questions that can change a verdict. A later one depends on the replies that `answers` has by then.
+
+    For an existing file, the questions concern only its unlabeled tools.
+    """
     # An MCP server can have a hundred tools. The hints are enough for those that the agent did not use.
-    names = [name for name, tool in draft.tools.items() if tool.calls or "readOnlyHint" not in tool.hints]
+    tools = {name: draft.tools[name] for name in draft.unlabeled}
+    names = [name for name, tool in tools.items() if tool.calls or "readOnlyHint" not in tool.hints]
+    if not draft.existing:
+        yield from _about_agent(draft, answers)
     yield from _about_effects(draft, answers, names)
+    if not draft.existing:
+        yield from _about_values(draft, answers)
     yield from _about_results(draft, answers, names)
+
+
+def _about_agent(draft: Draft, answers: Answers) -> Iterator[Question]:
+    # Gateways and the MCP proxy send no messages. A call that comes from a verdict does not show what was sent.
+    kinds = {entry.kind for call in draft.calls for entry in call.transcript or ()}
+    has_messages = kinds & MESSAGE_NAMES.keys() or not (kinds or any(call.recorded for call in draft.calls))
+    for key, text, values in _GENERAL:
+        # After an untrusted message, the origin check applies however complete the history is.
+        is_moot = key == "history" and not answers.user == answers.system == "trusted"
+        if key == "shared" or (has_messages and not is_moot):
+            yield Question(text, _YES_OR_NO, partial(_record_key, answers, key, values))
 
 
 def _about_effects(draft: Draft, answers: Answers, names: Sequence[str]) -> Iterator[Question]:
     reading = [name for name in names if draft.effect_of(name, Answers()) is Effect.READS]
-    if guessed := [name for name in reading if "readOnlyHint" not in draft.tools[name].hints]:
+    guessed = [name for name in reading if "readOnlyHint" not in draft.tools[name].hints]
+    if len(guessed) > 1:
         text = "By their names, these tools only read. Which of them also change or send something?"
         yield Question(text, _NUMBERS, partial(_record_tools, answers, guessed, "effect", Effect.ACTS), guessed)
     for name in names:
         default = draft.effect_of(name, answers)
-        if name not in reading or default is not Effect.READS:
+        if name not in reading or default is not Effect.READS or guessed == [name]:
             prompt = f"Number [{list(_EFFECTS).index(default) + 1}]:"
             record = partial(_record_effect, answers, name, draft.tools[name].may_read)
             yield Question(f"What does {name} do?", prompt, record, list(_EFFECTS.values()))
 
 
+def _about_values(draft: Draft, answers: Answers) -> Iterator[Question]:
+    acting = [name for name in draft.tools if draft.effect_of(name, answers) is Effect.ACTS]
+    if any(argument.is_recipient(name) for name in acting for argument in draft.tools[name].arguments):
+        text = (
+            "What is your organization's mail domain? The agent may then write to any address there without a review."
+        )
+        yield Question(text, "Domains, such as example.com [none]:", partial(_record_domains, answers))
+    if draft.constants:
+        text = "These arguments always had one value. Which of the values may the agent always use?"
+        choices = [f"{name} = {value}" for name, value in draft.constants.items()]
+        yield Question(text, _NUMBERS, partial(_record_constants, answers, list(draft.constants)), choices)
+
+
 def _about_results(draft: Draft, answers: Answers, names: Sequence[str]) -> Iterator[Question]:
-    for name in names:
-        if fields := draft.fields[name]:
-            text = f"The agent used values from the result of {name}. Which parts can no outsider write?"
-            choices = [*fields, _WHOLE]
-            yield Question(text, _NUMBERS, partial(_record_fields, answers, name, fields), choices)
-    if others := [name for name in names if not draft.fields[name]]:
+    # A single tool needs only one question, whose last choice is the whole result.
+    alone = names[0] if len(names) == 1 and draft.fields[names[0]] else ""
+    if names and not alone:
         text = "Which of these tools return only your own data, of which no outsider can write any part?"
-        yield Question(text, _NUMBERS, partial(_record_tools, answers, others, "trusted", True), others)
+        text += " The next question is about single fields." * any(draft.fields[name] for name in names)
+        yield Question(text, _NUMBERS, partial(_record_tools, answers, names, "trusted", True), names)
+    others = [name for name in names if answers.about(name).trusted is not True]
+    fields = group_by_key((path.rpartition(".")[2], (name, path)) for name in others for path in draft.fields[name])
+    if fields:
+        text = "The agent used values from these fields of results. Which of them can no outsider write, in any tool?"
+        text += _OWN_FIELDS * ((draft.existing or answers).user == "trusted")
+        choices = [_describe_field(places) for places in fields.values()] + [_WHOLE] * bool(alone)
+        yield Question(text, _NUMBERS, partial(_record_fields, answers, list(fields.values()), alone), choices)
+
+
+def _describe_field(places: Sequence[tuple[str, str]]) -> str:
+    tools, paths = (", ".join(dict.fromkeys(column)) for column in zip(*places, strict=True))
+    return f"{paths} (from {tools})"
 
 
 def _record_key(answers: Answers, key: str, values: Sequence[object], reply: str) -> None:
@@ -135,10 +176,13 @@ def _record_effect(answers: Answers, name: str, may_read: bool, reply: str) -> N
     answers.tools[name] = ToolAnswers(effects[0])
 
 
-def _record_fields(answers: Answers, name: str, fields: Sequence[str], reply: str) -> None:
-    chosen = _chosen(reply, len(fields) + 1)
-    trusted = len(fields) in chosen or tuple(fields[index] for index in chosen)
-    answers.tools.setdefault(name, ToolAnswers()).trusted = trusted or False
+def _record_fields(answers: Answers, fields: Sequence[Sequence[tuple[str, str]]], alone: str, reply: str) -> None:
+    chosen = _chosen(reply, len(fields) + bool(alone))
+    if len(fields) in chosen:
+        answers.tools.setdefault(alone, ToolAnswers()).trusted = True
+        return
+    for name, paths in group_by_key(place for index in sorted(set(chosen)) for place in fields[index]).items():
+        answers.tools.setdefault(name, ToolAnswers()).trusted = tuple(paths)
 
 
 def _words(reply: str) -> list[str]:

@@ -11,10 +11,7 @@ from typing import Any, Final
 from replication.policy import guesses
 from replication.policy.checks.labels import Path
 from replication.policy.checks.origin.links import is_email
-from replication.policy.checks.origin.values import values_in
-
-EMPTY_VALUES: Final[dict[str, object]] = {"null": None, "": "", "[]": [], "{}": {}}
-"""What a framework, or a model with a strict schema, passes for an omitted argument, by its form in `known`."""
+from replication.policy.checks.origin.values import EMPTY_VALUES, values_in
 
 _TYPES: Final = {str: "string", bool: "boolean", int: "number", float: "number", type(None): "null"}
 _OBJECT_KEYWORDS: Final = frozenset({"properties", "additionalProperties", "patternProperties", "contentSchema"})

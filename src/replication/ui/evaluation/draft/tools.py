@@ -15,10 +15,10 @@ from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.labels import Path
 from replication.policy.checks.origin.declarations import Parameter, resolve_reference
 from replication.policy.checks.origin.documents import parse_literal, parse_records
-from replication.policy.checks.origin.values import values_in
+from replication.policy.checks.origin.values import EMPTY_VALUES, values_in
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
 from replication.protocol.schema.secrets import mask_text
-from replication.ui.evaluation.draft.roles import EMPTY_VALUES, Argument, ArgumentRole
+from replication.ui.evaluation.draft.roles import Argument, ArgumentRole
 from replication.ui.evaluation.traces import ReplayedCall
 
 MAX_UNUSED_DEPTH: Final = 3
