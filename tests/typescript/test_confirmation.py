@@ -51,6 +51,7 @@ def test_repeated_run_pays_only_after_a_confirmation_and_only_once(node: Node, a
 def test_waiting_run_continues_with_each_answer(node: Node, agent: str, api: str) -> None:
     script = {"agent": agent, "api": api, "calls": [READ, PAY, PAY], "options": {"conversation": "chat"}}
     with node.start("agent.js", script) as program:
+        program.wait_for_log("confirm()")
         node.result("calls.js", [call("confirm", agent, question(node, agent), by="ana")])
         node.result("calls.js", [call("withdraw", agent, question(node, agent))])
         result = program.result()

@@ -57,6 +57,7 @@ def test_explanation_above_the_size_limit_is_malformed() -> None:
 def test_reason_for_puts_denials_first_names_every_check_and_quotes_no_value() -> None:
     findings = [Finding("own", "x" * 190), Finding("sql", "drops"), Finding("paths", "protected", True, "/keys")]
     assert reason_for(findings) == "paths: protected; also own, sql"
+    assert reason_for([Finding("own", "x" * 150), Finding("own", "y" * 150)]) == "own: " + "x" * 150
 
 
 @pytest.mark.parametrize(

@@ -145,6 +145,8 @@ def call_document(call: LoggedCall) -> dict[str, object]:
 def call_line(call: LoggedCall) -> str:
     """Describe a call in one line. The reasons are free text, so they come last."""
     votes = "; ".join(f"{value}: {voters}" for value in _VALUES if (voters := _voters_with(call, value)))
+    if len({item.value for item in call.verdicts}) == 1 < len(call.verdicts):
+        votes = f"{len(call.verdicts)} voters"
     outcome = " ".join(_outcome_lines(call))
     review = call.proposal_id and f"; {call.proposal_id}"
     reasons = "; ".join(_reasons(call))

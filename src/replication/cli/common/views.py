@@ -6,7 +6,7 @@ With --json, commands print all fields of `ProposalInfo` and do not use this mod
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 from functools import partial
 from types import MappingProxyType
@@ -169,11 +169,13 @@ def render_review(proposal: ProposalInfo, followers: str = "") -> list[Renderabl
     ]
 
 
-def finding_sections(sections: Iterable[ShownFindings]) -> Iterator[RenderableType]:
-    """Render findings under the names of the voters that signed them."""
+def finding_sections(sections: Sequence[ShownFindings]) -> Iterator[RenderableType]:
+    """Render findings under the number of voters that signed them, or under their names if the voters disagree."""
     for voters, lines, user_message, quoted, first_message in sections:
         yield ""
-        yield f"Findings signed by {', '.join(voters)}"
+        yield "Findings signed by " + (
+            f"{len(voters)} voters" if len(sections) == 1 < len(voters) else ", ".join(voters)
+        )
         if first_message:
             yield Verbatim([concat("  User's first message: ", first_message)])
         if user_message:

@@ -279,7 +279,8 @@ class VerdictCollector:
 
     def _error(self, kind: type[PermitError], causes: dict[str, str]) -> PermitError:
         request = self.request
-        error = permit_error(kind, request.agent, request.tool, summarize_reasons(causes), reasons=self.reasons)
+        detail = summarize_reasons(causes, {*self._verdicts, *self.objections, *causes})
+        error = permit_error(kind, request.agent, request.tool, detail, reasons=self.reasons)
         error.checks = shared_texts(self._checks, self.voters.max_faulty)
         return error
 

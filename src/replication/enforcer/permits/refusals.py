@@ -38,6 +38,11 @@ DECLINED_MS: Final = 10_000
 
 ALREADY_RESUMED: Final = "another request has received its permit"
 
+_HOW_TO_CONFIRM: Final = (
+    "the user must confirm it in the application, which gets the question from the client's pending(), "
+    "and passes the answer to confirm() or withdraw()"
+)
+
 
 def call_error(
     kind: type[PermitError],
@@ -94,9 +99,9 @@ def pending_error(
     call: ToolCall, stored: StoredCall, permit: Permit, max_faulty: int, shown: PendingCall
 ) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
-    detail = "the user must confirm it in the application" if stored.asks_user else f"pending as {stored.proposal_id}"
+    detail = _HOW_TO_CONFIRM if stored.asks_user else f"pending as {stored.proposal_id}"
     if shared := _shared_reasons(stored.reasons, max_faulty):
-        detail += f" ({summarize_reasons(shared)})"
+        detail += f" ({summarize_reasons(shared, permit.verdicts)})"
     error = permit_error(
         PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
     )

@@ -301,7 +301,7 @@ class AdapterRequest:
         if allowed >= self._backend.gate.voters().quorum:
             return ""
         call = f"{permit.request.agent} to call {permit.request.tool}"
-        return printable(f"only shadow mode allowed {call}: {summarize_reasons(waived)}")
+        return printable(f"only shadow mode allowed {call}: {summarize_reasons(waived, verdicts)}")
 
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call of the caller's family if the call is pending.

@@ -30,14 +30,14 @@ _MAX_CANDIDATES: Final = 128
 def reason_for(findings: Iterable[Finding]) -> str:
     """Return the reason of a verdict as `check: why; check: why; also check, check`, with the denials first.
 
-    A finding that does not fit is represented by the name of its check.
+    A check of which no finding fits is represented by its name.
     """
     kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in fair_order(findings)))
     explained: list[str] = []
     reason = ""
     for count, (check, why) in enumerate(kinds, 1):
         explained.append(f"{check}: {' '.join(mask_text(why).split())}")
-        names = ", ".join(dict.fromkeys(name for name, _ in kinds[count:]))
+        names = ", ".join(dict.fromkeys(name for name, _ in kinds[count:] if name not in dict(kinds[:count])))
         others = names and f"; also {names}"
         text = "; ".join(explained)
         if len(text + others) > MAX_REASON and reason:

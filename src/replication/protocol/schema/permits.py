@@ -16,7 +16,7 @@ One tool call passes through these steps:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Any, Final, TypeVar, cast
@@ -782,7 +782,14 @@ def describe_skew(skew_ms: int) -> str:
     )
 
 
-def summarize_reasons(reasons: Mapping[str, str]) -> str:
-    """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it."""
+def summarize_reasons(reasons: Mapping[str, str], judges: Collection[str] = ()) -> str:
+    """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it.
+
+    Args:
+        reasons: The reason of each voter.
+        judges: The voters that gave a verdict. If they all gave the only reason, the line names no voter.
+    """
     by_reason = group_by_key((reason[:MAX_QUOTED_REASON], voter) for voter, reason in sorted(reasons.items()))
+    if len(by_reason) == 1 and judges and reasons.keys() >= set(judges):
+        return next(iter(by_reason)).removesuffix(".")
     return "; ".join(f"{', '.join(voters)}: {reason.removesuffix('.')}" for reason, voters in by_reason.items())

@@ -360,3 +360,8 @@ def test_questions_take_slots_and_leave_bounded_records(
         with pytest.raises(NoSlotError):
             add("e", asks_user=asks_user)
     add("f", agent="other")
+
+
+def test_unconfirmed_call_names_the_method_that_confirms_it(permits: InProcessClient) -> None:
+    with pytest.raises(PermitPendingError, match=r"confirm\(\)"):
+        send(permits)

@@ -196,15 +196,28 @@ def test_verdict_on_an_excess_has_the_code_limit(evaluator: PermitEvaluator, ans
     assert evaluator.verdict(call(), Evaluation(answer, excess=(0,)), NOW).code is VerdictCode.LIMIT
 
 
-def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:
+@pytest.mark.parametrize(("first", "is_named"), [("deny", False), ("allow", True)])
+def test_denial_names_the_voters_only_if_they_disagree(first: str, is_named: bool) -> None:
+    builder = LedgerBuilder()
+    request = call()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, value in {"m1": first, "m2": "deny", "m3": "deny", "m4": "deny"}.items():
+        collector.add(voter, signed(builder, voter, request, value), 0)
+    with pytest.raises(PermitDeniedError) as denial:
+        collector.permit()
+    assert ("m2, m3, m4" in str(denial.value), "m1" in str(denial.value)) == (is_named, False)
+
+
+def test_denial_with_unreachable_voter_quotes_only_the_denying_voters() -> None:
     builder = LedgerBuilder()
     request = call()
     collector = VerdictCollector(request, builder.epoch)
     collector.fail("m1", "cannot be reached")
     for voter in ("m2", "m3", "m4"):
         collector.add(voter, signed(builder, voter, request, "deny"), 0)
-    with pytest.raises(PermitDeniedError, match="m2, m3, m4") as denial:
+    with pytest.raises(PermitDeniedError) as denial:
         collector.permit()
+    assert denial.value.reasons["m2"] in str(denial.value)
     assert ("cannot be reached" in str(denial.value), denial.value.reasons["m1"]) == (False, "cannot be reached")
 
 
