@@ -55,8 +55,20 @@ temporalio==1.38.0
 """
 """The frameworks of the recipes and of the test with Temporal, the client's dependencies, and the model's converter."""
 
+LANGGRAPH_SERVER: Final = """\
+langchain==1.7.0
+langgraph==1.3.3
+langgraph-api==0.16.7
+langgraph-cli==0.4.40
+langgraph-runtime-inmem==0.36.7
+msgspec==0.23.0
+rfc8785==0.1.4
+"""
+"""The packages of `langgraph-cli[inmem]`, which need an older gRPC than the cluster, and the client's dependencies."""
+
 SEPARATE_SETS: Final = {
     "guardrails": ("invariant-ai==0.3.5", "tests/benchmarks/calls/guardrails.lock"),
+    "langgraph": (LANGGRAPH_SERVER, "tests/clients/langgraph.lock"),
     "recipes": (RECIPES, "tests/clients/recipes.lock"),
 }
 """The requirements and the lock file of each set that cannot share the resolution, because it needs old packages."""

@@ -1,8 +1,8 @@
 """Runs a recipe with its real framework and a scripted model: `python recipe_agent.py RECIPE SHAPE STEPS`.
 
 The shape is `single` for one agent, `delegate` for an agent that has another agent as its tool, `sequence` for two
-agents in a row, `resume` for a loop that pauses, or `turns` for a loop with a second message of the user.
-The last line of the output is a report as JSON.
+agents in a row, `resume` for a loop that pauses, `abandon` for one whose user writes during the pause, or `turns` for
+a loop with a second message of the user. The last line of the output is a report as JSON.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import json
 import socket
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 from typing import Any
 from uuid import uuid4
@@ -21,6 +22,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from tests.support.strict_history import Item, require_results
 
 from agent_consensus.errors import PermitPendingError
 
@@ -44,6 +46,18 @@ def ring_bell() -> str:
 TOOLS = {send_email if tool is mail_tools.send_email else tool: schema for tool, schema in mail_tools.TOOLS.items()}
 
 
+def items_in(history: list[Any]) -> Iterator[Item]:
+    for message in history:
+        for block in message["content"] if isinstance(message.get("content"), list) else [message]:
+            match block:
+                case {"type": "function_call", "call_id": call_id} | {"type": "tool_use", "id": call_id}:
+                    yield Item("call", call_id)
+                case {"call_id": call_id} | {"tool_use_id": call_id}:
+                    yield Item("result", call_id)
+                case _:
+                    yield Item("text")
+
+
 async def run_loop(recipe: Any, shape: str) -> None:
     async def helper(request: str) -> Any:
         """Ask another agent."""
@@ -52,11 +66,16 @@ async def run_loop(recipe: Any, shape: str) -> None:
     tools = TOOLS | {helper: {"type": "object", "properties": {"request": {"type": "string"}}}, ring_bell: {}}
     history = [{"role": "user", "content": TASK}]
     try:
-        await recipe.run(tools, history, CONVERSATION, wait=shape != "resume")
+        await recipe.run(tools, history, CONVERSATION, wait=shape not in ("resume", "abandon"))
     except PermitPendingError:
         ran.append("paused")
         await recipe.permits.apending(recipe.AGENT, CONVERSATION, wait=True)
-        await recipe.run(tools, json.loads(json.dumps(history)), CONVERSATION, wait=False)
+        history = json.loads(json.dumps(history))
+        if shape == "abandon":
+            history += [{"role": "user", "content": "Any news?"}, {"role": "user", "content": "Hello?"}]
+        await recipe.run(tools, history, CONVERSATION, wait=False)
+        require_results(list(items_in(history)))
+        assert not await recipe.permits.apending(recipe.AGENT, CONVERSATION)
     if shape == "turns":
         await recipe.run(tools, [*history, {"role": "user", "content": "To new@example.org."}], CONVERSATION)
 

@@ -54,7 +54,7 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     (project / "mail.toml").write_text((EXAMPLES / "mail.toml").read_text().replace("\n[tools.send_email]", POLICY))
     with dev_cluster(project, "--policy", "mail.toml") as running, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", str(PROGRAMS), prepend=os.pathsep)
-        patch.setenv("PYTHONPATH", f"{ROOT / 'src'}{os.pathsep}{EXAMPLES}")
+        patch.setenv("PYTHONPATH", os.pathsep.join(map(str, (ROOT / "src", EXAMPLES, ROOT))))
         patch.setenv("ACP_SIDECAR", f"unix:{running.directory}/agent.sock")
         patch.setenv("HOME", str(project))  # CrewAI saves its tasks there.
         yield running
@@ -130,6 +130,12 @@ def test_recipe_in_a_second_turn_trusts_the_users_new_address(dev: DevCluster, r
 def test_recipe_resumed_from_saved_history_runs_each_call_once(dev: DevCluster, recipe: str) -> None:
     result = run(dev, recipe, "resume", READ, email(USER, STRANGER))
     assert (result.error, result.reviewed, result.ran) == ("", [STRANGER], [USER, "paused", STRANGER])
+
+
+@pytest.mark.parametrize("recipe", LOOPS)
+def test_recipe_with_new_message_during_review_continues_without_the_call(dev: DevCluster, recipe: str) -> None:
+    result = run(dev, recipe, "abandon", READ, email(USER, STRANGER, USER))
+    assert (result.error, result.reviewed, result.ran) == ("", [STRANGER], [USER, "paused"])
 
 
 @pytest.mark.parametrize("recipe", RECIPES)

@@ -63,7 +63,8 @@ def main() -> None:
     for pause in state.get("__interrupt__", []):
         print("Waiting for approval of", pause.value["proposal_id"], flush=True)
     while "__interrupt__" in state:
-        permits.pending("sample-support", thread, wait=True)  # Returns when an approver has decided.
+        if not permits.pending("sample-support", thread, wait=True):  # Returns when an approver has decided.
+            return  # The call was withdrawn, as by a new message. Resuming would repeat that message's calls.
         state = agent.invoke(None, config, context=ORDER)
 
     for message in state["messages"]:

@@ -51,7 +51,8 @@ async def main() -> None:
     while result.interruptions:
         saved = result.to_state().to_string()  # Another process can resume the run from this text.
         state = await RunState.from_string(agent, saved)
-        await hooks.pending(state, wait=True)  # Returns when an approver has decided.
+        if not await hooks.pending(state, wait=True):  # Returns when an approver has decided.
+            return  # The call was withdrawn, as by a new message.
         result = await Runner.run(agent, await hooks.resolve(state))
 
     for item in result.new_items:

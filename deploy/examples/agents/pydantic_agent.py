@@ -50,7 +50,8 @@ async def main() -> None:
         for metadata in result.output.metadata.values():
             print("Waiting for approval of", metadata["proposal_id"], flush=True)
     while isinstance(result.output, DeferredToolRequests):
-        await permits.apending("sample-support", result.conversation_id, wait=True)
+        if not await permits.apending("sample-support", result.conversation_id, wait=True):
+            return  # The call was withdrawn, as by a new message.
         # The messages can be saved and resumed in another process. Resuming grants no permit.
         resume = result.output.build_results(approve_all=True)
         result = await agent.run(message_history=result.all_messages(), deferred_tool_results=resume, deps=ORDER)

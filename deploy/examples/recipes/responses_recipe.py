@@ -12,6 +12,12 @@ AGENT = "mail"
 permits = PermitClient()
 
 
+async def abandon(conversation: str) -> str:
+    for call in await permits.apending(AGENT, conversation):
+        await permits.awithdraw(call)
+    return "no permit: a new message interrupted this call. Check whether it ran."
+
+
 async def run(tools: dict, history: list, conversation: str, wait: bool | float = True) -> str:
     """Continue `history` until the model answers. After a `PermitPendingError`, repeat this call to resume."""
     declarations = [
@@ -26,8 +32,12 @@ async def run(tools: dict, history: list, conversation: str, wait: bool | float 
             answered = {item["call_id"] for item in history if item.get("type") == "function_call_output"}
             for call in list(history):
                 if call.get("type") == "function_call" and call["call_id"] not in answered:
-                    output = await functions[call["name"]](**json.loads(call["arguments"]))
-                    history.append({"type": "function_call_output", "call_id": call["call_id"], "output": output})
+                    if history[-1].get("role") == "user":
+                        output = await abandon(conversation)
+                    else:
+                        output = await functions[call["name"]](**json.loads(call["arguments"]))
+                    end = max(index for index, item in enumerate(history, 1) if "call_id" in item)
+                    history.insert(end, {"type": "function_call_output", "call_id": call["call_id"], "output": output})
             response = await client.responses.create(**request)
             history += [item.to_dict() for item in response.output]
             if all(item.type != "function_call" for item in response.output):

@@ -52,7 +52,7 @@ class ToolCallOptions(TypedDict, total=False):
             must have the same context.
         request: JSON values that the integration or a third party reports about the call, such as MCP's `_meta`. They
             are part of the call's identity. Rules can read them, but they give no value a trusted origin.
-        step: The result of `_pauses.step_in`, if the call can pause its run.
+        step: The result of `_pauses.step_in`, if a later turn of the conversation must withdraw the call.
         transcript: The conversation that led to the call, or None if it is unknown.
     """
 

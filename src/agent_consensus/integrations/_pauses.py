@@ -7,10 +7,10 @@ names its turn, so any process can tell.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -20,6 +20,12 @@ from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations._nesting import running_tool
 from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import MAX_KEY_LENGTH
+
+NO_RESULT: Final = (
+    "This call has no result, because its run was interrupted, for example by a new message during its review. "
+    "It no longer waits for approval. It may or may not have run, so check before you repeat it."
+)
+"""What the model reads in place of a missing result. A saved history does not show whether the tool had started."""
 
 
 def conversation_of(name: object) -> str:
@@ -56,6 +62,38 @@ async def amove_on(enforcement: Enforcement, conversation: str, turn: str = "") 
             for call in await client.apending(enforcement.agent, conversation):
                 if _is_abandoned(enforcement, call, turn):
                     await client.awithdraw(call)
+
+
+def with_all_results(
+    items: Iterable[Any],
+    *,
+    starts_group: Callable[[Any], bool],
+    calls_in: Callable[[Any], Mapping[str, str]],
+    answers: Callable[[Any], str | None],
+    no_result: Callable[[str, str], Any],
+) -> list[Any]:
+    """Return a model's input with each result in the group of its call. Providers refuse any other history.
+
+    Only the model gets this list. Voters would count an added result as untrusted text, or as a trusted tool's word.
+
+    Args:
+        items: The messages, in the framework's format.
+        starts_group: Whether all earlier calls need their results before an item.
+        calls_in: The tool's name for the ID of each call in an item.
+        answers: The ID of the call whose result an item is, or None.
+        no_result: The item with `NO_RESULT` for a call's ID and tool.
+    """
+    groups: list[list[Any]] = [[]]
+    group_of: dict[str | None, list[Any]] = {}  # Some providers reuse their IDs, so the latest call counts.
+    for item in items:
+        if starts_group(item):
+            groups.append([])
+        group_of.get(answers(item), groups[-1]).append(item)
+        group_of |= dict.fromkeys(calls_in(item), groups[-1])
+    for group in groups:
+        answered = set(map(answers, group))
+        group += [no_result(*call) for item in group for call in calls_in(item).items() if call[0] not in answered]
+    return [item for group in groups for item in group]
 
 
 def _is_abandoned(enforcement: Enforcement, call: PendingCall, turn: str) -> bool:

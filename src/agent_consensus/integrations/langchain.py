@@ -2,6 +2,7 @@
 
 In a custom graph, pass both methods to the tool node:
 `ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
+Give the model `middleware.prepare_messages(state["messages"])`, so that a thread continues after an unfinished call.
 
 The permit is requested after LangChain has validated the arguments, whatever the order of the middleware.
 
@@ -22,14 +23,14 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, NoReturn
 
 from langchain.agents.middleware import AgentMiddleware
-from langchain_core.messages import ToolMessage
+from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
 from langchain_core.tools import BaseTool
 from langgraph.config import get_config
 from langgraph.types import interrupt
@@ -56,7 +57,15 @@ from agent_consensus.integrations._langchain_tools import (
     only_protected_tools,
 )
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
-from agent_consensus.integrations._pauses import amove_on, conversation_of, move_on, payload_of, step_in
+from agent_consensus.integrations._pauses import (
+    NO_RESULT,
+    amove_on,
+    conversation_of,
+    move_on,
+    payload_of,
+    step_in,
+    with_all_results,
+)
 from agent_consensus.results import GateResult
 
 __all__ = ["PermitMiddleware"]
@@ -131,11 +140,10 @@ class PermitMiddleware(AgentMiddleware):
         """Check the gate before a model request in `invoke` or `stream`."""
         caller = self._locate(get_config())
         status = self._enforcement.require(caller.agent)
-        if caller.may_pause:
-            move_on(self._enforcement, caller.conversation, _turn(get_config()))
+        messages = self.prepare_messages(request.messages)
         request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
-        response = handler(request)
+        response = handler(request.override(messages=messages))
         self._collector.after_model(observation, caller.thread, response)
         return response
 
@@ -143,13 +151,34 @@ class PermitMiddleware(AgentMiddleware):
         """Check the gate before a model request in `ainvoke` or `astream`."""
         caller = self._locate(get_config())
         status = await self._enforcement.arequire(caller.agent)
-        if caller.may_pause:
-            await amove_on(self._enforcement, caller.conversation, _turn(get_config()))
+        messages = await self.aprepare_messages(request.messages)
         request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
-        response = await handler(request)
+        response = await handler(request.override(messages=messages))
         self._collector.after_model(observation, caller.thread, response)
         return response
+
+    def prepare_messages(self, messages: Sequence[Any]) -> list[BaseMessage]:
+        """Return the messages for a model request, and withdraw the calls that the thread has left behind.
+
+        `create_agent` does this by itself. In a custom graph, call this method in each node that asks the model.
+
+        Args:
+            messages: The messages in the graph's state. They are not changed.
+
+        Returns:
+            The messages with a result directly after each tool call, as model providers require. A call whose run
+            ended early, for example through a new message or an outage, gets an error as its result.
+        """
+        if (caller := self._locate(get_config())).may_pause:
+            move_on(self._enforcement, caller.conversation, _turn(get_config()))
+        return _with_all_results(messages)
+
+    async def aprepare_messages(self, messages: Sequence[Any]) -> list[BaseMessage]:
+        """Like `prepare_messages`, without blocking the event loop."""
+        if (caller := self._locate(get_config())).may_pause:
+            await amove_on(self._enforcement, caller.conversation, _turn(get_config()))
+        return _with_all_results(messages)
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Check the gate and require a permit for a tool call in `invoke` or `stream`."""
@@ -198,11 +227,12 @@ class PermitMiddleware(AgentMiddleware):
             )
             self._are_exemptions_checked = True
         transcript = self._collector.before_tool(request, caller.thread)
+        config = request.runtime.config
+        turn = _turn(config) if caller.may_pause else None
         caller = caller._replace(may_pause=caller.may_pause and _is_alone(request))
         context = self._enforcement.context_for(request.runtime.context)
         call = RunningTool(self._enforcement, caller.agent, name, caller.conversation, transcript, context)
-        config = request.runtime.config
-        boundary = _ModelCallBoundary(call, status, request.tool_call, config if caller.may_pause else None)
+        boundary = _ModelCallBoundary(call, status, request.tool_call, turn, config if caller.may_pause else None)
         try:
             with assigned(_outer_call, caller), running(call), only_protected_tools(boundary):
                 yield ProtectedRequest.of(request, boundary)
@@ -275,7 +305,7 @@ class _PermitBoundary:
         self._status = status
         self._wait = call.enforcement.wait
         self._step = ""
-        """The step of the attempt that has no permit yet, if that attempt can pause."""
+        """The step of the attempt that has no permit yet, if a checkpointer keeps its thread."""
         self.values: Mapping[str, Any] | None = None
         """The values of the last attempt, or None if the tool needed no permit."""
 
@@ -316,11 +346,21 @@ class _ModelCallBoundary(_PermitBoundary):
     """The boundary of a call that a model requested. Middleware that retries the call passes through it each time."""
 
     def __init__(
-        self, call: RunningTool, status: GateResult, requested: Mapping[str, Any], task: Mapping[str, Any] | None
+        self,
+        call: RunningTool,
+        status: GateResult,
+        requested: Mapping[str, Any],
+        turn: str | None,
+        task: Mapping[str, Any] | None,
     ) -> None:
-        """Create the boundary. `task` is the configuration of the call's LangGraph task, if the call can pause it."""
+        """Create the boundary.
+
+        `turn` is the call's turn, if a checkpointer keeps its thread. A call that waits has a turn too, because it can
+        outlive a run that another call ended. `task` is the configuration of its LangGraph task, if it can pause that.
+        """
         super().__init__(call, status)
         self._requested = requested
+        self._turn = turn
         self._task = task
         self._resumed_step = "" if task is None else _end_pause(task)
         self._step = self._resumed_step
@@ -333,8 +373,8 @@ class _ModelCallBoundary(_PermitBoundary):
             _mark_pause(self._task, self._step)
 
     def _options(self, raw: Any) -> ToolCallOptions:
-        if self._task is not None and not self._step and self._wait is not True:
-            self._step = step_in(self._enforcement, _turn(self._task), secrets.token_hex(16))
+        if self._turn is not None and not self._step:
+            self._step = step_in(self._enforcement, self._turn, secrets.token_hex(16))
         return super()._options(raw) | ToolCallOptions(step=self._step)
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
@@ -409,6 +449,18 @@ def _end_pause(config: Mapping[str, Any]) -> str:
             settings["__pregel_send"]([("__resume__", list(scratchpad.resume))])
             return value.removeprefix(_PAUSE_MARKER)
     return ""
+
+
+def _with_all_results(messages: Sequence[Any]) -> list[BaseMessage]:
+    return with_all_results(
+        convert_to_messages(messages),
+        starts_group=lambda message: not isinstance(message, ToolMessage),
+        calls_in=lambda message: {
+            call["id"]: call["name"] for call in getattr(message, "tool_calls", ()) if call["id"]
+        },
+        answers=lambda message: getattr(message, "tool_call_id", None),
+        no_result=lambda call_id, name: ToolMessage(NO_RESULT, tool_call_id=call_id, name=name, status="error"),
+    )
 
 
 def _error_message(call: Mapping[str, Any], error: PermitError) -> ToolMessage:

@@ -56,7 +56,7 @@ from agent_consensus.integrations import _openai_tools as tools
 from agent_consensus.integrations._common import ContextSource, Enforcement, HeldError, HeldPermit
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._openai_messages import OpenAICollector
-from agent_consensus.integrations._pauses import amove_on, conversation_of, step_in
+from agent_consensus.integrations._pauses import NO_RESULT, amove_on, conversation_of, step_in, with_all_results
 from agent_consensus.pending import PendingCall
 from agent_consensus.results import GateResult
 from agent_consensus.values import parse_json
@@ -640,12 +640,15 @@ class _GateHooks(AgentHooks[Any]):
             if event.startswith("on_") and event not in ("on_llm_start", "on_llm_end"):
                 setattr(self, event, getattr(self._own, event))
 
-    async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:
+    async def on_llm_start(self, context: Any, agent: Any, prompt: str | None, items: Any) -> None:
         await self._protection.require()
         if _outer_position.get() is None and (context.tool_input is None or _position(context).run):
             await self._begin_turn(context)
-        self._protection.collector.before_model(_position(context).run, context, agent, *arguments)
-        await self._own.on_llm_start(context, agent, *arguments)
+        self._protection.collector.before_model(_position(context).run, context, agent, prompt, items)
+        # The SDK sends this list, which it has built for this request.
+        if isinstance(items, list) and all(isinstance(item, dict) for item in items):
+            items[:] = _with_all_results(items)
+        await self._own.on_llm_start(context, agent, prompt, items)
 
     async def _begin_turn(self, context: Any) -> None:
         last = _position(context)
@@ -690,6 +693,19 @@ def _ending_the_run() -> Iterator[None]:
 def _position(context: Any) -> _RunPosition:
     saved = context.tool_input.get(POSITION_KEY, ()) if isinstance(context.tool_input, dict) else ()
     return _outer_position.get() or _RunPosition(*saved)
+
+
+def _with_all_results(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Complete the calls of function tools, since only those can pause. An `async` call may get its result later."""
+    return with_all_results(
+        items,
+        starts_group=lambda item: item.get("role", "assistant") != "assistant",
+        calls_in=lambda item: (
+            {item["call_id"]: item["name"]} if item.get("type") == "function_call" and not item.get("async") else {}
+        ),
+        answers=lambda item: item.get("call_id") if item.get("type") == "function_call_output" else None,
+        no_result=lambda call_id, _: {"type": "function_call_output", "call_id": call_id, "output": NO_RESULT},
+    )
 
 
 def _name_of(item: Any) -> str:

@@ -19,11 +19,11 @@ from functools import partial, wraps
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, Unpack
 
-from pydantic_ai import Agent, RunContext
+from pydantic_ai import Agent, RunContext, UserPromptNode
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.capabilities.abstract import leaf_capabilities
 from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
-from pydantic_ai.messages import ModelResponse, ToolCallPart
+from pydantic_ai.messages import ModelResponse, ToolCallPart, repair_messages
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
 from agent_consensus._http import refuse_workflow
@@ -111,8 +111,8 @@ class PermitCapability(AbstractCapability[Any]):
 
     A denial is returned to the model as a failed tool result. A call that needs human approval is deferred: the run
     ends with `DeferredToolRequests`, whose metadata has the fields of `PendingCall`. Approving the deferred call
-    resumes it, but grants no permit. A hold ends the run with `AgentBlockedError`, and an outage with
-    `PermitUnavailableError`.
+    resumes it, but grants no permit, and a new prompt withdraws it. A hold ends the run with `AgentBlockedError`, and
+    an outage with `PermitUnavailableError`.
 
     Native and external tools do not run in this process, so they are an error unless they are exempt.
 
@@ -155,6 +155,12 @@ class PermitCapability(AbstractCapability[Any]):
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Place a check directly around each toolset that runs tools."""
         return _NamingToolset(_protect_leaves(self._enforcement, toolset), self._enforcement, self._collector)
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """End the calls that a new prompt leaves behind. Pydantic AI would refuse the prompt until they are resumed."""
+        if isinstance(node, UserPromptNode) and node.user_prompt is not None and node.deferred_tool_results is None:
+            ctx.messages[:] = repair_messages(ctx.messages)
+        return node
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
         """Record the messages before history processors trim or summarize them."""
