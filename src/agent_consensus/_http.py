@@ -1,10 +1,11 @@
 """Sends HTTP requests to the sidecar, with or without blocking.
 
 The client's logic is written once, as generators that yield a `HttpRequest` and receive a `Reply`. `Sidecar.run` and
-`Sidecar.arun` do their I/O. gevent needs to patch only `socket` and `time`.
+`Sidecar.arun` do their I/O. gevent needs to patch only `socket`, `ssl` and `time`.
 
 A new connection costs the sidecar as much as several requests, so the process keeps its idle connections. They are bare
-file descriptors, which belong to no thread or event loop. This module never repeats a request.
+file descriptors, which belong to no thread or event loop. A TLS session is more than a descriptor, so each request to
+an `https://` address has its own connection. This module never repeats a request, and follows no redirect.
 """
 
 from __future__ import annotations
@@ -14,14 +15,18 @@ import logging
 import os
 import re
 import socket
+import ssl
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import SplitResult, urlsplit
 
 from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
 from agent_consensus.errors import CallerError, SidecarUnreachableError
@@ -46,6 +51,9 @@ MAX_IDLE_CONNECTIONS: Final = 0 if sys.platform == "win32" else 64
 _CHUNK_BYTES: Final = 2**16
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([2-5]\d\d) ")
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,9})\r\n", re.IGNORECASE)
+
+_tls_context: Final = cache(ssl.create_default_context)
+"""Return the context that verifies a proxy's certificate and host name. The first call reads the trust store."""
 
 logger = logging.getLogger("agent_consensus")
 
@@ -78,7 +86,7 @@ class Reply(NamedTuple):
 
 
 Steps = Generator[HttpRequest, Reply, T]
-_Address = Path | tuple[str, int]
+_Address = Path | tuple[str, int] | SplitResult
 
 
 class _Idle(NamedTuple):
@@ -146,7 +154,7 @@ class Sidecar:
 
     def _send(self, request: HttpRequest) -> Reply:
         address = self._locate()
-        exchange = _Exchange(request, self._authorization())
+        exchange = _Exchange(request, address, self._authorization())
         if request.delay_seconds:
             time.sleep(request.delay_seconds)
         deadline = time.monotonic() + request.timeout_seconds
@@ -163,14 +171,17 @@ class Sidecar:
             raise _unreachable(address, error) from error
 
     async def _asend(self, request: HttpRequest) -> Reply:
-        address = self._locate()
-        exchange = _Exchange(request, self._authorization())
+        # The first search reads the file system.
+        address = self._locate() if self._address else await _in_own_thread(self._locate)
+        exchange = _Exchange(request, address, self._authorization())
         if request.delay_seconds:
             await asyncio.sleep(request.delay_seconds)
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(request.timeout_seconds):
                 with _using(_reuse(address) or await _aconnect(address), address, exchange) as connection:
+                    if isinstance(address, SplitResult):
+                        return await _aexchange_over_tls(connection, address, exchange)
                     with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
                         await loop.sock_sendall(connection, exchange.message)
                     while True:
@@ -189,6 +200,11 @@ class Sidecar:
     def _authorization(self) -> str:
         if self._token is None and TOKEN_VARIABLE in os.environ:
             self._token = _checked_token(os.environ[TOKEN_VARIABLE], TOKEN_VARIABLE)
+        if self._token is None and isinstance(self._address, SplitResult):
+            raise CallerError(
+                f"The sidecar at {self._address.geturl()} needs a token. Set {TOKEN_VARIABLE} to the output of "
+                "acp sidecar token AGENT."
+            )
         return "" if self._token is None else f"Authorization: Bearer {self._token}\r\n"
 
 
@@ -199,14 +215,21 @@ class _Exchange:
     response. `is_reusable` then says whether the connection can carry another request.
     """
 
-    def __init__(self, request: HttpRequest, headers: str) -> None:
+    def __init__(self, request: HttpRequest, address: _Address, headers: str) -> None:
         body = request.body or b""
         # A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
         # comma as two merged headers. A valid name has no line break.
         if is_agent(request.agent) and "," not in request.agent:
             headers += f"{AGENT_HEADER}: {request.agent}\r\n"
+        # Not every proxy announces itself. `Forwarded` makes a listener that needs no token refuse the request, so an
+        # operator who has exposed such a listener finds out at the first call.
+        prefix, route = (
+            (address.path, f"Host: {address.netloc}\r\nForwarded: proto=https")
+            if isinstance(address, SplitResult)
+            else ("", "Host: localhost")
+        )
         self.message = (
-            f"{'GET' if request.body is None else 'POST'} {request.target} HTTP/1.1\r\nHost: localhost\r\n"
+            f"{'GET' if request.body is None else 'POST'} {prefix}{request.target} HTTP/1.1\r\n{route}\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n{headers}\r\n"
         ).encode() + body
         self.is_reusable = False
@@ -228,6 +251,10 @@ class _Exchange:
             raise ConnectionError("the response is not from a sidecar")
         if len(received) < (end := start + int(length[1])):
             return None
+        # Every refusal of the sidecar has an outcome. A proxy's own page, such as a 502, counts as an outage, which a
+        # pending call outlasts.
+        if int(status[1]) != HTTPStatus.OK and received.find(b'"outcome"', start) < 0:
+            raise ConnectionError(f"the response with status {int(status[1])} is not from a sidecar")
         self.is_reusable = len(received) == end and b"\r\nconnection: keep-alive\r\n" in received[:start].lower()
         return Reply(int(status[1]), bytes(received[start:end]))
 
@@ -252,11 +279,19 @@ def _parse_address(address: object, source: str) -> _Address:
         if address.startswith("unix:"):
             if path := address.removeprefix("unix:"):
                 return Path(path).absolute()
-        elif match := re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):(\d{1,5})", address, re.ASCII):
-            host = match[1] or match[2]
-            if 0 < int(match[3]) < 2**16 and all(0 < len(label) < 64 for label in host.removesuffix(".").split(".")):
-                return host, int(match[3])
-    raise CallerError(f"{source} is {address!r:.200}, which is not valid. Use unix:PATH or HOST:PORT.")
+        elif match := re.fullmatch(
+            r"(?P<https>https://)?(?:\[(?P<ip>[\w:.%]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?"
+            r"(?(https)(?:/[\w.~-]+)*/?)",  # Only a URL can have a path.
+            address,
+            re.ASCII,
+        ):
+            host, port = match["ip"] or match["name"], int(match["port"] or (443 if match["https"] else 0))
+            if 0 < port < 2**16 and all(0 < len(label) < 64 for label in host.removesuffix(".").split(".")):
+                with suppress(ValueError):  # The brackets of a URL must hold an IPv6 address.
+                    return urlsplit(address.removesuffix("/")) if match["https"] else (host, port)
+    raise CallerError(
+        f"{source} is {address!r:.200}, which is not valid. Use unix:PATH, HOST:PORT or https://HOST[:PORT][/PATH]."
+    )
 
 
 def _checked_token(token: object, source: str) -> str:
@@ -289,7 +324,7 @@ def _using(connection: socket.socket, address: _Address, exchange: _Exchange) ->
         try:
             yield connection
         finally:
-            if exchange.is_reusable and len(_idle) < MAX_IDLE_CONNECTIONS:
+            if exchange.is_reusable and not isinstance(address, SplitResult) and len(_idle) < MAX_IDLE_CONNECTIONS:
                 _idle.append(_Idle(connection.detach(), address, owner, time.monotonic()))
             elif os.getpid() == owner:
                 with suppress(OSError):
@@ -331,6 +366,11 @@ if hasattr(os, "register_at_fork"):
 
 
 def _connect(address: _Address, deadline: float) -> socket.socket:
+    if isinstance(address, SplitResult):
+        return _tls_context().wrap_socket(
+            socket.create_connection((address.hostname, address.port or 443), _seconds_until(deadline)),
+            server_hostname=address.hostname,
+        )
     if isinstance(address, tuple):
         return socket.create_connection(address, _seconds_until(deadline))
     while (connection := _try_unix_socket(address)) is None:
@@ -338,23 +378,45 @@ def _connect(address: _Address, deadline: float) -> socket.socket:
     return connection
 
 
+async def _in_own_thread(function: Callable[[], T]) -> T:
+    """Call a blocking function. The loop's default executor could be full of slow tools, which would fake an outage."""
+    executor = ThreadPoolExecutor(1)
+    result = asyncio.wrap_future(executor.submit(function))
+    executor.shutdown(wait=False)
+    return await result
+
+
 async def _aconnect(address: _Address) -> socket.socket:
     if isinstance(address, tuple):
-        return await _aconnect_tcp(*address)
+        host, port = (address.hostname or "", address.port or 443) if isinstance(address, SplitResult) else address
+        return await _aconnect_tcp(host, port)
     while (connection := _try_unix_socket(address)) is None:
         await asyncio.sleep(BACKLOG_RETRY_SECONDS)
     return connection
+
+
+async def _aexchange_over_tls(connection: socket.socket, url: SplitResult, exchange: _Exchange) -> Reply:
+    """Send a request over TLS. asyncio closes the socket that it is given, so it gets a copy of `connection`."""
+    context = await _in_own_thread(_tls_context)
+    reader, writer = await asyncio.open_connection(ssl=context, sock=connection.dup(), server_hostname=url.hostname)
+    try:
+        writer.write(exchange.message)
+        while True:
+            if (reply := exchange.receive(await reader.read(_CHUNK_BYTES))) is not None:
+                return reply
+    finally:
+        writer.transport.abort()  # `close` would wait for the proxy, and so could outlast the event loop.
 
 
 async def _aconnect_tcp(host: str, port: int) -> socket.socket:
     """Return a nonblocking connection to the first address of `host` that accepts one."""
     loop = asyncio.get_running_loop()
     failure = OSError(f"{host} has no address")
-    # `loop.getaddrinfo` waits for a thread of the default executor, which tools may occupy. An IP address needs none.
+    # An IP address needs no thread. As a string, it would make Python import the IDNA codec on the event loop.
     try:
-        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        addresses = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = await _in_own_thread(partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
     for family, kind, _, _, address in addresses:
         try:
             with ExitStack() as on_failure:
@@ -418,6 +480,11 @@ async def _to_completion(send: Callable[[], Coroutine[Any, Any, Reply]]) -> Repl
 
 
 def _unreachable(address: _Address, error: Exception) -> SidecarUnreachableError:
+    if isinstance(address, SplitResult):
+        return SidecarUnreachableError(
+            f"the request to the sidecar at {address.geturl()} failed ({str(error) or type(error).__name__}). Check "
+            "the address, the proxy and its sidecar. To trust a private certificate authority, set SSL_CERT_FILE"
+        )
     place = f"unix:{address}" if isinstance(address, Path) else f"{address[0]}:{address[1]}"
     return SidecarUnreachableError(
         f"the request to the sidecar at {place} failed ({str(error) or type(error).__name__}). Start it with acp dev, "

@@ -158,7 +158,7 @@ class Gate(_SidecarClient):
 
 
 class PermitClient(_SidecarClient):
-    """A client that obtains the voters' approval of tool calls, through the sidecar on this host.
+    """A client that obtains the voters' approval of tool calls, through a sidecar.
 
     Create one client when your module is imported. Threads, asyncio tasks, greenlets and forked processes can share it.
 
@@ -187,14 +187,15 @@ class PermitClient(_SidecarClient):
     def __init__(self, address: str | None = None, token: str | None = None) -> None:
         """Create a client. It connects at the first call, and a `with` statement is optional.
 
-        The connection is not encrypted, so use a Unix socket or a loopback address.
+        Only an `https://` address is encrypted, so use one for a sidecar on another host. The client verifies the
+        certificate with the system's trust store, or with `$SSL_CERT_FILE`.
 
         Args:
-            address: The sidecar's address, as `unix:PATH` or `HOST:PORT`. The default is `$ACP_SIDECAR`. Without that
-                variable, the client uses the cluster of `acp dev` for the working directory or its nearest parent, and
-                logs a warning.
-            token: The agent's token from `acp sidecar token`, if the sidecar's listener needs one. The default is
-                `$ACP_SIDECAR_TOKEN`.
+            address: The sidecar's address, as `unix:PATH`, `HOST:PORT` or `https://HOST[:PORT][/PATH]`. The default is
+                `$ACP_SIDECAR`. Without that variable, the client uses the cluster of `acp dev` for the working
+                directory or its nearest parent, and logs a warning.
+            token: The agent's token from `acp sidecar token`, if the sidecar's listener needs one. An `https://`
+                address always does. The default is `$ACP_SIDECAR_TOKEN`.
 
         Raises:
             CallerError: The address or the token is malformed.

@@ -42,9 +42,12 @@ export interface Logger {
 
 /** The settings of a `PermitClient`. */
 export interface ClientOptions {
-  /** The sidecar, as `HOST:PORT` or `unix:PATH`. Default: `$ACP_SIDECAR`, or else the sidecar of `acp dev`. */
+  /**
+   * The sidecar, as `HOST:PORT`, `unix:PATH` or `https://HOST[:PORT][/PATH]`. Default: `$ACP_SIDECAR`, or else the
+   * sidecar of `acp dev`. To trust a private certificate authority, set `$NODE_EXTRA_CA_CERTS`.
+   */
   address?: string | undefined;
-  /** A token from `acp sidecar token`. Default: `$ACP_SIDECAR_TOKEN`. */
+  /** A token from `acp sidecar token`, which an `https://` address always needs. Default: `$ACP_SIDECAR_TOKEN`. */
   token?: string | undefined;
   /** The receiver of warnings about pending and invalid calls, shadow mode and the use of `acp dev`. Default: `console`. */
   logger?: Logger | undefined;

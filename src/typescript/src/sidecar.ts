@@ -1,8 +1,10 @@
-/** Sends requests to the sidecar. Each request has its own connection, so nothing needs to be closed. */
+/** Sends requests to the sidecar. Each request has its own connection, so nothing needs to be closed. No redirect is followed. */
 
-import { request, type IncomingMessage, type RequestOptions } from "node:http";
+import { request as httpRequest, type IncomingMessage } from "node:http";
+import { request as httpsRequest, type RequestOptions } from "node:https";
 import { resolve as absolutePath } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { urlToHttpOptions } from "node:url";
 
 import { findDevSocket } from "./discovery.js";
 import { CallerError, PermitUnavailableError } from "./errors.js";
@@ -34,8 +36,8 @@ export interface Reply {
 /** The sidecar is not running, or did not send a complete response. */
 export class SidecarUnreachableError extends PermitUnavailableError {}
 
-/** Where a sidecar listens. */
-type Address = { socketPath: string } | { host: string | undefined; port: number };
+/** Where a sidecar listens, or the URL of its reverse proxy. */
+type Address = { socketPath: string } | { host: string | undefined; port: number } | URL;
 
 /**
  * The address and the token of a sidecar.
@@ -64,37 +66,46 @@ export class Sidecar {
     // An empty variable is an error, because a broken deployment must not fall back to a development cluster.
     const address = (this.#address ??= parseAddress(process.env.ACP_SIDECAR ?? this.#devAddress()));
     const method = body === undefined ? "GET" : "POST";
-    const options = { ...address, method, path: target, headers: this.#headers(agent), agent: false };
+    const options = { ...destination(address, target), method, headers: this.#headers(address, agent), agent: false };
 
     const stop = new AbortController();
     const timer = setTimeout(() => stop.abort(new Error(`no response in ${timeoutSeconds} s`)), 1000 * timeoutSeconds);
     const forget = onAbort(signal, () => stop.abort());
     try {
       const response = await deliver(options, body, stop.signal);
-      return { status: response.statusCode ?? 0, body: parseObject(await read(response)) };
+      const [status, text] = [response.statusCode ?? 0, await read(response)];
+      // Every refusal of the sidecar has an outcome. A proxy's own page, such as a 502, counts as an outage, which a
+      // pending call outlasts.
+      if (status !== 200 && !text.includes('"outcome"')) {
+        throw new Error(`the response with status ${status} is not from a sidecar`);
+      }
+      return { status, body: parseObject(text) };
     } catch (error) {
       signal?.throwIfAborted();
       if (error instanceof PermitUnavailableError) {
         throw error;
       }
-      const cause: unknown = stop.signal.reason ?? error;
-      const place = "socketPath" in address ? `unix:${address.socketPath}` : `${address.host}:${address.port}`;
-      throw new SidecarUnreachableError(
-        `the request to the sidecar at ${place} failed (${describe(cause)}). Check that acp dev, acp up or acp sidecar is running`,
-        { cause },
-      );
+      throw unreachable(address, stop.signal.reason ?? error);
     } finally {
       clearTimeout(timer);
       forget();
     }
   }
 
-  #headers(agent: string): Record<string, string> {
+  #headers(address: Address, agent: string): Record<string, string> {
     const token = this.#token ?? process.env.ACP_SIDECAR_TOKEN;
     if (token !== undefined && !/^\w+$/.test(token)) {
       throw new CallerError("The sidecar token is empty or malformed. Use the output of acp sidecar token AGENT.");
     }
-    const headers: Record<string, string> = { Host: "localhost", "Content-Type": "application/json" };
+    if (token === undefined && address instanceof URL) {
+      throw new CallerError(
+        `The sidecar at ${address.href} needs a token. Set ACP_SIDECAR_TOKEN to the output of acp sidecar token AGENT.`,
+      );
+    }
+    // Not every proxy announces itself. `Forwarded` makes a listener that needs no token refuse the request, so an
+    // operator who has exposed such a listener finds out at the first call.
+    const headers: Record<string, string> = address instanceof URL ? { Forwarded: "proto=https" } : { Host: "localhost" };
+    headers["Content-Type"] = "application/json";
     // A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
     // comma as two merged headers.
     if (/^[ -~]{1,256}$/.test(agent) && agent === agent.trim() && !agent.includes(",")) {
@@ -149,11 +160,36 @@ function parseAddress(address: string): Address {
     }
     return { socketPath };
   }
+  if (/^https:\/\/(\[[\da-fA-F:.]+\]|[\w.-]+)(:[1-9]\d*)?(\/[\w.~-]+)*\/?$/.test(address) && URL.canParse(address)) {
+    return new URL(address);
+  }
   const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(address) ?? [];
   if (!(Number(port) > 0 && Number(port) < 2 ** 16)) {
-    throw new CallerError(`${JSON.stringify(address)} is not a valid sidecar address. Use HOST:PORT or unix:PATH.`);
+    throw new CallerError(
+      `${JSON.stringify(address)} is not a valid sidecar address. Use unix:PATH, HOST:PORT or https://HOST[:PORT][/PATH].`,
+    );
   }
   return { host: bracketed ?? plain, port: Number(port) };
+}
+
+/** Return the options that direct a request to a target of the sidecar's API. */
+function destination(address: Address, target: string): RequestOptions {
+  if (!(address instanceof URL)) {
+    return { ...address, path: target };
+  }
+  // By default, NODE_TLS_REJECT_UNAUTHORIZED=0 would let any server on the way collect the token and allow calls.
+  return { ...urlToHttpOptions(address), path: address.pathname.replace(/\/$/, "") + target, rejectUnauthorized: true };
+}
+
+function unreachable(address: Address, cause: unknown): SidecarUnreachableError {
+  const failure = (place: string, advice: string) =>
+    new SidecarUnreachableError(`the request to the sidecar at ${place} failed (${describe(cause)}). ${advice}`, { cause });
+  if (address instanceof URL) {
+    const advice = "Check the address, the proxy and its sidecar. To trust a private certificate authority, set NODE_EXTRA_CA_CERTS";
+    return failure(address.href, advice);
+  }
+  const place = "socketPath" in address ? `unix:${address.socketPath}` : `${address.host}:${address.port}`;
+  return failure(place, "Check that acp dev, acp up or acp sidecar is running");
 }
 
 /** Call `listener` when a signal is aborted, until the returned function is called. */
@@ -186,6 +222,7 @@ async function deliver(options: RequestOptions, body: string | undefined, signal
 }
 
 async function respond(options: RequestOptions, body: string | undefined, signal: AbortSignal): Promise<IncomingMessage> {
+  const request = options.protocol === "https:" ? httpsRequest : httpRequest;
   for (;;) {
     try {
       return await new Promise((resolve, reject) => {

@@ -195,12 +195,32 @@ def test_broken_environment_does_not_select_development_cluster(
     "arguments",
     [
         *((address,) for address in ("", "unix:", "unix:a\0", "host", "host:0", "host:65536", "a..b:1", Path("s"))),
+        *((f"https://{rest}",) for rest in ("", "a:0", "a:65536", "[a]", "u:p@a", "a?b", "a#b", "a/b c", "a//b")),
+        ("host:1/path",),
         *(("host:1", token) for token in ("", "a\r\nX-Agent-Id: b", b"token")),
     ],
 )
 def test_malformed_address_or_token_is_refused_at_once(arguments: Any) -> None:
     with pytest.raises(CallerError):
         PermitClient(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"), [("https://127.0.0.1", ("127.0.0.1", 443)), ("https://[::1]:8443/acp/", ("::1", 8443))]
+)
+def test_https_address_selects_its_host_and_port(
+    url: str, expected: tuple[str, int], request_permit: Request, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolved = set()
+
+    def resolve(host: str | bytes, port: int, *_more: object, **_options: object) -> list[object]:
+        resolved.add((os.fsdecode(host), port))
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    with pytest.raises(PermitUnavailableError):
+        request_permit(PermitClient(url, "token_1"))
+    assert resolved == {expected}
 
 
 # ------------------------------------------------------------------------------------------------------------ responses
@@ -241,8 +261,9 @@ def test_unknown_field_of_a_later_sidecar_is_ignored_and_its_warning_is_logged(
     assert caplog.messages == ["shadow mode"]
 
 
-def test_pending_call_outlasts_outage_with_one_key(request_permit: Request) -> None:
-    script = Script(PENDING, CLOSED, ALLOWED)
+@pytest.mark.parametrize("outage", [CLOSED, response(502, "<html>"), response(504, {"message": "Gateway timeout"})])
+def test_pending_call_outlasts_outage_with_one_key(outage: bytes, request_permit: Request) -> None:
+    script = Script(PENDING, outage, ALLOWED)
     with serving(script, Path("s")) as address:
         assert request_permit(PermitClient(address))
     assert script.paths == ["/v1/permit"] * 3

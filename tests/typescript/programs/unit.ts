@@ -134,6 +134,9 @@ const pay = tool({ inputSchema, execute: ({ amount }) => amount });
 const MISTAKES: Record<string, () => unknown> = {
   "an address in place of options": () => new PermitClient("127.0.0.1:1" as never),
   "a URL as the address": () => new PermitClient({ address: "http://127.0.0.1:8090" }),
+  "a URL with a password": () => new PermitClient({ address: "https://user:secret@127.0.0.1" }),
+  "a URL with a query": () => new PermitClient({ address: "https://127.0.0.1/?a" }),
+  "a URL with an invalid port": () => new PermitClient({ address: "https://127.0.0.1:65536" }),
   "an empty address": () => new PermitClient({ address: "" }),
   "a token with a line break": () => new PermitClient({ address: "[::1]:1", token: "a\nb" }).check("agent-7"),
   "a misspelled option": () => permits.permit("agent-7", "pay", {}, { wait: 0 } as never),

@@ -31,7 +31,7 @@ def proxy(
     ],
     sidecar: Annotated[
         str | None,
-        "Address of the sidecar, as HOST:PORT or unix:PATH. A token is read from $ACP_SIDECAR_TOKEN. "
+        "Address of the sidecar, as HOST:PORT, unix:PATH or an https:// URL. A token is read from $ACP_SIDECAR_TOKEN. "
         "Default: $ACP_SIDECAR, or else the sidecar of acp dev.",
         "ADDRESS",
     ] = None,

@@ -98,6 +98,10 @@ ANY_AGENT: Final = SidecarCaller(EVERY_TARGET, EVERY_TARGET, 1)
 
 Headers = Sequence[tuple[bytes, bytes]]
 
+_PROXY_HEADERS: Final = frozenset(
+    {b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto", b"x-real-ip"}
+)
+
 
 def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> str:
     """Guess the account of a request from its raw bytes, or return an empty string if they show no account.
@@ -115,8 +119,15 @@ def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens
     """Identify the caller of a request.
 
     Raises:
-        PermitError: The token is missing or invalid, or the request names an agent that the caller may not act as.
+        PermitError: The token is missing or invalid, the request names an agent that the caller may not act as, or a
+            proxy has forwarded it to a listener that needs no token.
     """
+    # A proxy lends its right to connect to everyone. A valid token is refused too, or the mistake would go unnoticed.
+    if not listener.needs_token and any(name in _PROXY_HEADERS for name, _ in headers):
+        raise NotAuthenticatedError(
+            "this listener needs no token, so it must not be behind a proxy. Point the proxy at an address of "
+            "acp sidecar --listen without --agent"
+        )
     token = path.removeprefix("/").partition("/")[0] if listener.is_forward_auth else _bearer_token(headers)
     grant = _grant(token, listener, tokens)
     caller = ANY_AGENT if grant is None else _caller_of(grant)
