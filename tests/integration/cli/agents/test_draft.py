@@ -268,6 +268,14 @@ def test_draft_with_existing_file_adds_labels_and_keeps_rules_and_comments(form:
     assert (POLICY.read_bytes(), POLICY.stat().st_mode & 0o777) == (written, 0o640)
 
 
+def test_draft_whose_edit_would_change_the_meaning_leaves_the_file_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    POLICY.write_text(original := "tools.send_email.review = true")
+    add_run(TICKET + MAILED)
+    monkeypatch.setattr("tomlkit.value", lambda _: ["*"])
+    assert main(["policy", "draft", str(TRACES)]) != ExitCode.OK
+    assert POLICY.read_text() == original
+
+
 @pytest.mark.parametrize(
     ("new", "replies", "table"),
     [
