@@ -280,7 +280,7 @@ def _parse_address(address: object, source: str) -> _Address:
             if path := address.removeprefix("unix:"):
                 return Path(path).absolute()
         elif match := re.fullmatch(
-            r"(?P<https>https://)?(?:\[(?P<ip>[\w:.%]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?"
+            r"(?P<https>https://)?(?:\[(?P<ip>\w*:[\w:.%]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?"
             r"(?(https)(?:/[\w.~-]+)*/?)",  # Only a URL can have a path.
             address,
             re.ASCII,

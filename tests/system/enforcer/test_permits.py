@@ -99,7 +99,7 @@ def request_verdicts(channel: Any, *lines: bytes) -> SignedVerdicts:
 
 
 def test_call_is_denied_by_voters_or_by_gate_with_reason(cluster: Cluster, permits: PermitClient) -> None:
-    with raises_denied("agent-7 may not call pay: node-.*: too much"):
+    with raises_denied("agent-7 may not call pay: rule: too much"):
         permits.permit("agent-7", "pay", HUGE)
     assert permits.permit("doomed", "pay", SMALL).arguments == SMALL
     cluster.decide("doomed")
