@@ -24,7 +24,6 @@ from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
-from replication.node.storage.archives import list_archives
 
 pytestmark = pytest.mark.cluster
 
@@ -186,7 +185,8 @@ def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_grow
         early = cluster.json("propose", "terminate", "agent-7", *first)["id"]
         cluster.approve(early, "node-1")
         with ConnectionOptions(node_dir=root / "node-1").open() as client:
-            while is_archived and not list_archives(root / "node-1" / "archives"):
+            # A checkpoint is due after about 200 of these. Many more would not fit a voter's share after the growth.
+            for _ in range(210 * is_archived):
                 client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1)
             wait_for(lambda: not is_archived or client.audit_entries(0, 1).archived_size, "the checkpoint")
         # The fifth voter starts when the first epoch is already outgrown.
