@@ -132,8 +132,8 @@ def draft_policy(
         output = Path(f"{output}.new")
         base = _existing_file(output, agent, active) if output.exists() else active
     if base:
-        # The operator may have edited the file while answering.
         tables = draft.tables(answers)
+        # The file is read again, because the operator may have edited it while answering.
         text = extend(read_policy(Path(base.path))[base.path], tables)
         heading = [f"Wrote {output}: the policy of {agent}, with new labels for {pluralize(len(tables), 'tool')}."]
         heading += [f"  {line}" for table in tables.values() for line in table.splitlines()]

@@ -173,7 +173,7 @@ MAILED = ran("send_email", "Sent.", "2", to="ana@example.com", body="Summary")
         (TICKET + MAILED + ran("close_ticket", "", "3", id="1"), 'tools.send_email.effect = "reads"', True),
     ],
 )
-def test_draft_warns_exactly_if_the_answers_let_the_injection_through(
+def test_draft_warns_if_the_answers_let_the_injection_through(
     capsys: pytest.CaptureFixture[str], entries: Entries, answers: str, is_warned: bool
 ) -> None:
     add_run(entries)
@@ -325,6 +325,20 @@ def test_draft_on_a_voter_host_extends_a_copy_of_the_node_policy(capsys: pytest.
     for stale in POLICY.read_text(), "":  # Installing either would drop later edits of the node's file.
         POLICY.write_text(stale)
         assert main(["policy", "draft", str(TRACES), "--node-dir", "node"]) == ExitCode.USAGE
+
+
+@pytest.mark.parametrize(("replies", "written"), [(["", ""], "p.toml"), ([], "p.toml.new")])
+def test_draft_changes_the_file_in_force_only_if_no_question_was_skipped(
+    monkeypatch: pytest.MonkeyPatch, replies: list[str], written: str
+) -> None:
+    add_run(ran("get_export", ""))
+    Path("node").mkdir()
+    Path("node/config.toml").write_text('id = "a"\nlisten = "127.0.0.1:1"')
+    Path("p.toml").write_text("tools.wipe.deny = true\n")
+    monkeypatch.setattr("replication.cli.agents.policy_draft.followed_source", lambda _: Path("p.toml"))
+    type_replies(monkeypatch, *replies)
+    assert main(["policy", "draft", str(TRACES), "--node-dir", "node"]) == ExitCode.OK
+    assert [path.name for path in Path().glob("p.toml*") if "get_export" in path.read_text()] == [written]
 
 
 def test_draft_with_only_a_sample_agent_asks_nothing(

@@ -70,7 +70,7 @@ class Protection:
             yield f"The origin check applies to {self.checked} of {pluralize(self.actions, 'recorded action')}."
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning for each way in which the file lets an injection act unchecked."""
+        """Yield warnings about the labels that switch a check off. A policy without a warning can still be wrong."""
         if self._file.is_shadow:
             yield 'WARNING: THIS POLICY STOPS NOTHING until you remove mode = "shadow".'
         for name in self._mislabeled:
