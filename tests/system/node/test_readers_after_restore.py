@@ -112,7 +112,7 @@ def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_histor
         waiting = pool.submit(team.permits.permit, AGENT, "order", {"total": 603}, conversation="603", wait=SECONDS)
         wait_for(lambda: [call for call in team.permits.pending(AGENT, "603") if call.proposal_id], "the waiting call")
         team.permits.pending(AGENT, "601", wait=SECONDS)
-        wait_for(lambda: f'"{shown.id}"' in notified.read_text(), "the notification")
+        wait_for(lambda: notified.exists() and f'"{shown.id}"' in notified.read_text(), "the notification")
         wait_for_readers(team, client, saved)
         cluster.stop("node-1")
         shutil.rmtree(node)
