@@ -245,9 +245,24 @@ def set_up(uv_directory: Path, name: str, environment: Path, projects: list[str]
         # The source is compiled while the packages are downloaded.
         with subprocess.Popen([sys.executable, "-m", "compileall", "-qq", ROOT / "src"]):
             install(Uv(uv_directory), name, environment, projects, reinstall=is_damaged)
+        if name == "demo":
+            compile_commands(environment)
         # The name of a package's metadata directory contains its version.
         installed = [*environment.glob("bin/*"), *environment.glob("lib/*/site-packages/*.dist-info")]
         write_stamp(stamp, [inputs, *(str(path.relative_to(environment)) for path in installed)])
+
+
+def compile_commands(environment: Path) -> None:
+    """Write the bytecode of the libraries that the daily commands import.
+
+    Where PYTHONDONTWRITEBYTECODE is set, every command would otherwise compile them again. Compiling all installed
+    packages would take several times as long. The invalid option loads the parser's modules, and runs no command.
+    """
+    program = (
+        "import rich.table, replication.cli.decisions.vote; from replication.cli.common.main import main; "
+        "main(['status', '--timeout=invalid'])"
+    )
+    subprocess.run([environment / "bin/python", "-I", "-c", program], capture_output=True, check=False)
 
 
 def install(uv: Uv, name: str, environment: Path, projects: list[str], *, reinstall: bool = False) -> None:

@@ -325,7 +325,7 @@ class Story:
     def _verify_copy(self, lines: Iterable[bytes]) -> LogCopy:
         """Verify one node's export as `acp audit verify` does, trusting only the genesis file."""
         copy = LogCopy()
-        copy.verify(lines, EpochChain(self._genesis), lambda _size: None)
+        copy.verify(lines, EpochChain(self._genesis), {}, lambda _size: None)
         return copy
 
     # ---------------------------------------------------------------------------------------------------------- helpers

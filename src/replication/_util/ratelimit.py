@@ -101,6 +101,9 @@ class FairQueue(Generic[Owner, Item]):
     def __iter__(self) -> Iterator[Owner]:
         return iter(self._waiting)
 
+    def __len__(self) -> int:
+        return len(self._waiting)
+
     def add(self, owner: Owner, item: Item) -> None:
         """Append an item to its owner's queue."""
         if owner not in self._waiting:

@@ -598,6 +598,22 @@ class LimitList(Struct, frozen=True):
     limits: tuple[LimitUsage, ...] = ()
 
 
+class Problem(StrEnum):
+    """Something that went wrong with a permit request, and that is not the code of its verdict.
+
+    Callers pass a member to `ProblemCounter.add`. Its value appears in the metrics and in `acp doctor`.
+    """
+
+    TRANSCRIPT_MISSING = "transcript_missing"
+    """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
+    VERDICTS_DROPPED = "verdicts_dropped"
+    """The full verdict log dropped a verdict before its retention period ended."""
+    LOG_REPLACED = "log_replaced"
+    """The node has replaced its damaged verdict log with an empty one."""
+    RECORDING_FAILED = "recording_failed"
+    """A tool call was not recorded, because the disk failed or was too slow. The verdict is not affected."""
+
+
 class PermitProblem(Struct, frozen=True):
     """How often a node recently had one problem with permit requests, and the account that was affected last."""
 
@@ -644,6 +660,20 @@ class PermitHealth(Struct, frozen=True):
     problems: tuple[PermitProblem, ...] = ()
     """The problems of about the last five minutes."""
     archives: ArchiveHealth | None = None
+
+
+class Operation(StrEnum):
+    """Something that a working cluster must be able to propose."""
+
+    REVIEWS = "reviews"
+    """A tool call that waits for approvers."""
+    PROPOSALS = "proposals"
+    """A restriction from a client with a TLS certificate."""
+    AUTOMATIC_HOLDS = "automatic holds"
+    HOLDS = "holds"
+    """A quarantine or a restriction on the local socket."""
+    GOVERNANCE = "governance changes"
+    """A change of the voting rules on the local socket."""
 
 
 class LedgerRefusal(Struct, frozen=True):

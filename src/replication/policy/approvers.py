@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from agent_consensus.formats.names import EVERY_TARGET, account_of, lineage
 from replication._util.limits import truncate_text
@@ -13,13 +13,15 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.policy.checks.labels import matches_name, restricts
-from replication.policy.file.format import ApproversTable, PolicyFile
-from replication.policy.file.loading import PolicySet
-from replication.policy.settings import PolicySettings
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.grants import GRANT
 from replication.protocol.schema.records import CountedApproval, Proposal
 from replication.protocol.schema.status_list import Approver, count_trust_domains
+
+if TYPE_CHECKING:  # The commands that describe a vote read no policy file.
+    from replication.policy.file.format import ApproversTable, PolicyFile
+    from replication.policy.file.loading import PolicySet
+    from replication.policy.settings import PolicySettings
 
 SAFE_TO_REJECT: Final = frozenset({PERMIT, GRANT, RELEASE})
 """The actions whose rejection gives an agent nothing, so that rejections from a single trust domain suffice."""

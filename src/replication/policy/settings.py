@@ -19,6 +19,9 @@ class PolicyKind(StrEnum):
     """Policy files decide, with the voter function and the custom checks that they name."""
 
 
+COPY_DIRECTORY: Final = "policy"
+"""The name of the policy's copy in a node directory."""
+
 REMOVED_KINDS: Final = (
     "Python policies and policy servers were replaced by functions that a policy file names: a voter function under "
     "[voter] for proposals, and a [[check]] for tool calls. See guides/voter.md and guides/custom-checks.md."

@@ -17,10 +17,8 @@ import msgspec
 from replication._util.files import read_file, write_file
 from replication._util.limits import truncate_text
 from replication.errors import OperatorError
+from replication.policy.settings import COPY_DIRECTORY
 from replication.policy.source_files import SourceFiles, read_copy
-
-COPY_DIRECTORY: Final = "policy"
-"""The name of the copy in a node directory."""
 
 RECORD_FILE: Final = "policy-source.json"
 MAX_RECORD_BYTES: Final = 2**20

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from replication.errors import (
     CallerError,
     OperatorError,
     PeerError,
     VerificationError,
+)
+
+# The reasons for not signing that only a committed rejoin ends, which needs a quorum of the other voters.
+UNREGISTERED_DISK: Final = (
+    "this node's database is not the one that the cluster has registered; waiting for its request to rejoin to be "
+    "committed"
+)
+OUTDATED_DISK: Final = (
+    "a peer has a statement signed by this node that is missing from its database, probably because a backup was "
+    "restored"
 )
 
 

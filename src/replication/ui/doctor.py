@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from replication._util.addresses import split_address
 from replication._util.limits import MAX_PAGE_SIZE
@@ -30,6 +31,7 @@ from replication.admin.doctor.checks import (
 )
 from replication.admin.doctor.doctor_outcomes import (
     NODE_ADVICE,
+    PUBLISHER_ADVICE,
     diagnose_refusals,
     unusable_status_list,
 )
@@ -47,8 +49,8 @@ from replication.admin.doctor.doctor_policies import (
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.config import genesis_of
 from replication.api.messages import ApproverInfo, ClusterStatus, Membership, ProbePermitRequest, Summary, VoterInfo
-from replication.enforcer.gate.cache import age_seconds
-from replication.enforcer.gate.sources import NodeSource, StatusListSource
+from replication.enforcer.gate.cache import StatusListCache, age_seconds
+from replication.enforcer.gate.sources import DirectorySource, NodeSource, StatusListSource
 from replication.enforcer.gate.sync import Progress, StatusListSync
 from replication.enforcer.permits.transport import verdict_seconds
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError
@@ -86,10 +88,11 @@ async def examine_nodes(
     config: ClientConfig, observed: Observations, seconds: float, note: Note
 ) -> tuple[list[DoctorFinding], tuple[Endpoint, ...]]:
     """Judge the observations, and test the nodes that have responded. The result is that of `examine_cluster`."""
-    findings = [*diagnose(observed), *await _check_permits(config, observed, seconds, note)]
-    findings += _check_policies(observed.statuses, note)
     online = online_endpoints(config, observed.statuses)
-    return findings + await check_node_lists(config, online, seconds), online
+    permits, lists = await asyncio.gather(
+        _check_permits(config, observed, seconds, note), check_node_lists(config, online, seconds)
+    )
+    return [*diagnose(observed), *permits, *_check_policies(observed.statuses, note), *lists], online
 
 
 def _with_impact(unusable: list[DoctorFinding], sources: int) -> list[DoctorFinding]:
@@ -169,6 +172,29 @@ async def _check_permits(
         *diagnose_permits(probes, quorum),
         *diagnose_refusals({node: probe.refusals for node, probe in probes.items()}, quorum),
     ]
+
+
+def local_status_list(directory: Path | None) -> list[StatusListSource]:
+    """Return the status list that the gates in a directory read, if the directory has one."""
+    return [DirectorySource(StatusListCache(directory / "gate"))] if directory and (directory / "gate").is_dir() else []
+
+
+async def check_status_lists(genesis: Genesis, sources: Sequence[StatusListSource], note: Note) -> list[DoctorFinding]:
+    """Return the findings about published status lists."""
+    return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, item, note) for item in sources))))
+
+
+async def _check_status_list(genesis: Genesis, source: StatusListSource, note: Note) -> DoctorFinding | None:
+    """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
+    try:
+        age, limit = await pass_gate(genesis, source)
+    except ReplicationError as error:
+        return replace(unusable_status_list(source.name, error, PUBLISHER_ADVICE), impact=Availability.IMPAIRED)
+    message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
+    if age > limit / 2:
+        return DoctorFinding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)
+    note(f"{source.name}: {message}.")
+    return None
 
 
 async def check_node_lists(

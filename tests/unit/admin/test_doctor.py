@@ -31,7 +31,7 @@ from replication.api.messages import (
     VoterState,
 )
 from replication.enforcer.gate.cache import ahead_error
-from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
+from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.ui.doctor import _check_policies
 
 NOW_MS = 1_800_000_000_000

@@ -32,7 +32,7 @@ from replication.api.messages import (
 from replication.api.renewal import CA_WARNING_SECONDS, describe_seconds, expiry_warning_seconds, write_problem
 from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.crypto.pki import expiry, lifetime, verified_path
-from replication.protocol.ordering.recovery import OUTDATED_DISK, UNREGISTERED_DISK
+from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.voting_rules import ClusterRules
 

@@ -10,10 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
-from replication.api.messages import LedgerRefusal
+from replication.api.messages import LedgerRefusal, Operation
 from replication.enforcer.errors import StatusListUnusableError
 from replication.errors import ReplicationError
-from replication.node.core.dry_run import Operation
 from replication.protocol.ledger.results import Reason
 
 ARCHIVE_ADVICE: Final = (

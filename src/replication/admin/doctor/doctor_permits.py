@@ -15,9 +15,8 @@ from replication._util.grouping import group_by_key
 from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.admin.doctor.doctor_archives import diagnose_archives
 from replication.admin.doctor.doctor_outcomes import ARCHIVE_ADVICE
-from replication.api.messages import LedgerRefusal, PermitHealth, PermitProbe, PermitProblem, QuotaUsage
-from replication.node.permits.core.permit_evaluator import Problem
-from replication.node.permits.verdicts.verdict_keeper import REPLACED_FILE
+from replication.api.messages import LedgerRefusal, PermitHealth, PermitProbe, PermitProblem, Problem, QuotaUsage
+from replication.node.setup.directory import REPLACED_FILE
 from replication.protocol.schema.permits import PermitRequest, SignedVerdicts, VerdictValue
 from replication.protocol.schema.records import VerdictCode
 

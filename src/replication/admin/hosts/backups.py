@@ -85,8 +85,9 @@ from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
 from replication.node.storage.database import Store, Write
 from replication.node.storage.state_transfer import Installer, state_lines
+from replication.policy.settings import COPY_DIRECTORY
 from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
-from replication.policy.source_record import COPY_DIRECTORY, RECORD_FILE
+from replication.policy.source_record import RECORD_FILE
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.ledger.application import VotingApplication

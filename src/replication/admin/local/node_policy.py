@@ -42,10 +42,9 @@ from replication.node.storage.database import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import COPY_DIRECTORY, PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles, read_copy, write_copy
 from replication.policy.source_record import (
-    COPY_DIRECTORY,
     RECORD_FILE,
     digests,
     is_recorded_source,

@@ -484,8 +484,13 @@ class Transport:
         deadline = math.inf if timeout_seconds is None else time.monotonic() + timeout_seconds
         failures: dict[Endpoint, RemoteError] = {}
         known = self.endpoint_list
+
+        def candidates() -> Iterator[Endpoint]:
+            yield from targets
+            yield from known.matching(scope)  # This checks a file, so it waits until the targets have failed.
+
         with _call_scope() as id_of_call:
-            for endpoint, pause in _attempt_schedule(lambda: targets + known.matching(scope), rounds):
+            for endpoint, pause in _attempt_schedule(candidates, rounds):
                 if pause:
                     await asyncio.sleep(min(pause, max(deadline - time.monotonic(), 0)))
                 if failures and time.monotonic() >= deadline:
@@ -679,7 +684,7 @@ async def hedged(
 
 
 def _attempt_schedule(
-    targets: Callable[[], tuple[Endpoint, ...]], rounds: int | None
+    targets: Callable[[], Iterable[Endpoint]], rounds: int | None
 ) -> Iterator[tuple[Endpoint, float]]:
     """Yield each endpoint to try, with the seconds to wait before trying it.
 

@@ -11,6 +11,7 @@ Declare an option as ``name: Annotated[type, "help"] = default``, optionally wit
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import json
 import os
@@ -528,6 +529,9 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
 
     @functools.wraps(function)
     def run(as_json: bool = False, **values: Any) -> int:
+        if not gc.isenabled():  # See `replication.cli.__main__`.
+            gc.freeze()
+            gc.enable()
         for value in values.values():
             if isinstance(value, Path) and str(value).startswith("--"):  # for example, `--html --help`
                 raise CallerError(f"Expected a file name but got the option {value}. Specify a file name before it.")

@@ -10,8 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 from functools import partial
 from types import MappingProxyType
-
-from rich.console import RenderableType
+from typing import TYPE_CHECKING
 
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
@@ -37,6 +36,9 @@ from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.ui.text.labels import label, word_for
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
 
 MAX_DETAIL = 100
 """The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import stat
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -15,13 +14,8 @@ import typer
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import (
-    Availability,
     DoctorFinding,
     Severity,
-)
-from replication.admin.doctor.doctor_outcomes import (
-    PUBLISHER_ADVICE,
-    unusable_status_list,
 )
 from replication.api.client.config import genesis_of
 from replication.cli.common.main import ExitCode
@@ -29,11 +23,8 @@ from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
-from replication.enforcer.gate.cache import StatusListCache
-from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource
-from replication.errors import ReplicationError
-from replication.protocol.schema.genesis import Genesis
-from replication.ui.doctor import Note, check_node_lists, examine_cluster, pass_gate
+from replication.enforcer.gate.sources import StatusListSource, WebSource
+from replication.ui.doctor import check_node_lists, check_status_lists, examine_cluster, local_status_list
 
 MIN_FREE_BYTES = 1 << 30
 """The free disk space in bytes below which a warning is reported.
@@ -96,29 +87,6 @@ def doctor(
             findings, *tables, messages=f"No problems found. {pluralize(len(online), 'node')} responded."
         )
     return CommandResult(findings, *tables, code=ExitCode.CONFLICT)
-
-
-def local_status_list(directory: Path | None) -> list[StatusListSource]:
-    """Return the status list that the gates in a directory read, if the directory has one."""
-    return [DirectorySource(StatusListCache(directory / "gate"))] if directory and (directory / "gate").is_dir() else []
-
-
-async def check_status_lists(genesis: Genesis, sources: Sequence[StatusListSource], note: Note) -> list[DoctorFinding]:
-    """Return the findings about published status lists."""
-    return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, item, note) for item in sources))))
-
-
-async def _check_status_list(genesis: Genesis, source: StatusListSource, note: Note) -> DoctorFinding | None:
-    """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
-    try:
-        age, limit = await pass_gate(genesis, source)
-    except ReplicationError as error:
-        return replace(unusable_status_list(source.name, error, PUBLISHER_ADVICE), impact=Availability.IMPAIRED)
-    message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
-    if age > limit / 2:
-        return DoctorFinding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)
-    note(f"{source.name}: {message}.")
-    return None
 
 
 def _check_local_files(directory: Path | None) -> Iterator[DoctorFinding]:

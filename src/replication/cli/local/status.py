@@ -24,11 +24,10 @@ from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Su
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, reject_options
 from replication.cli.common.output import CommandResult, note, table
-from replication.cli.local.doctor import check_status_lists, local_status_list
 from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.health import ClusterHealth, VoterHealth, assess
-from replication.ui.doctor import examine_cluster, online_endpoints
+from replication.ui.doctor import check_status_lists, examine_cluster, local_status_list, online_endpoints
 from replication.ui.text.labels import label
 from replication.ui.text.policies import ERRORS, describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import ago, describe_shadow_mode

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from enum import StrEnum
 from heapq import nlargest
 from itertools import chain
 from typing import Final
@@ -18,7 +17,7 @@ from msgspec import structs
 
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
-from replication.api.messages import LedgerRefusal, QuotaUsage
+from replication.api.messages import LedgerRefusal, Operation, QuotaUsage
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.node.core.quarantine import QUARANTINE, RESTRICT
 from replication.protocol.ledger import quotas
@@ -47,20 +46,6 @@ It is larger than the evidence and verdicts of a typical proposal, so that the t
 
 _Party = tuple[str, str]
 """A client and one of its agents, or a client and an empty string."""
-
-
-class Operation(StrEnum):
-    """Something that a working cluster must be able to propose."""
-
-    REVIEWS = "reviews"
-    """A tool call that waits for approvers."""
-    PROPOSALS = "proposals"
-    """A restriction from a client with a TLS certificate."""
-    AUTOMATIC_HOLDS = "automatic holds"
-    HOLDS = "holds"
-    """A quarantine or a restriction on the local socket."""
-    GOVERNANCE = "governance changes"
-    """A change of the voting rules on the local socket."""
 
 
 def refusals(state: State, voter: str, now_ms: int) -> tuple[LedgerRefusal, ...]:

@@ -14,8 +14,9 @@ from typing import Final
 from agent_consensus.formats.names import covers
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.times import host_time_ms
+from replication.api.messages import Problem
 from replication.node.core import Core
-from replication.node.permits.core.permit_evaluator import Judgment, Problem
+from replication.node.permits.core.permit_evaluator import Judgment
 from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.request_stream import QueuedRequest, RequestStream, size_of
 from replication.node.runtime.policy_budget import PolicyBudget

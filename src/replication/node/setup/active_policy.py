@@ -29,8 +29,9 @@ from replication.policy.evaluation import Evaluation
 from replication.policy.file.limits import compile_limits
 from replication.policy.file.loading import is_voter_file
 from replication.policy.modules import MAX_SOURCE_BYTES
+from replication.policy.settings import COPY_DIRECTORY
 from replication.policy.source_files import POLICY_FILES, SourceFiles
-from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
+from replication.policy.source_record import digests, read_record
 from replication.policy.worker import PolicyProcess
 
 if TYPE_CHECKING:

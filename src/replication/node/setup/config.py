@@ -32,7 +32,6 @@ from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import read_toml, reject_setting, require_one_of, toml_lines
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.policy.settings import REMOVED_KINDS, PolicySettings
-from replication.policy.source_files import policy_paths
 from replication.protocol.schema.permits import ROOT_INTERVAL_SECONDS
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
@@ -373,6 +372,8 @@ def file_with(table: str, path: Path, config: NodeConfig) -> Path:
 
 def input_files(node_dir: Path, config: NodeConfig) -> list[Path]:
     """Return the files besides config.toml that control the node's votes: the settings file and the policy's files."""
+    from replication.policy.source_files import policy_paths  # `acp status` needs no reader of policy files.
+
     files = [] if config.settings_file is None else [node_dir / config.settings_file]
     return files if config.policy.file is None else [*files, *policy_paths(node_dir / config.policy.file)]
 

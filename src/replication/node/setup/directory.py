@@ -53,7 +53,7 @@ from replication.api.renewal import is_joined
 from replication.errors import OperatorError, prefix_errors
 from replication.node.errors import NodeDirectoryError, NodeDirectoryInUseError
 from replication.node.setup.config import NodeConfig, input_files, read_config
-from replication.policy.source_record import COPY_DIRECTORY
+from replication.policy.settings import COPY_DIRECTORY
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
@@ -61,6 +61,9 @@ from replication.protocol.crypto.roles import Role
 from replication.protocol.errors import CertificateMalformedError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.genesis_file import load_genesis
+
+REPLACED_FILE: Final = "verdicts.replaced"
+"""The file in data/ that records the last replacement of a damaged verdict log."""
 
 
 class NodeDirectory:

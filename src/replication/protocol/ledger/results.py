@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from replication.protocol.ledger.state import RecordedVote
 from replication.protocol.schema.records import TallyCause
+
+if TYPE_CHECKING:  # Clients need the reasons, but not the ledger.
+    from replication.protocol.ledger.state import RecordedVote
 
 
 class Reason(StrEnum):

@@ -6,24 +6,15 @@ peers for its newest statements. If its disk turns out to be outdated, it signs 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from replication.protocol.crypto.keys import Signer
+from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.ordering import limits
 from replication.protocol.ordering.application import Application
 from replication.protocol.ordering.safety_rules import SafetyRules, SafetyState, position_of
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.records import Commit, Prepare, Propose, Rejoin, Signed, Timeout
-
-# The reasons for not signing that only a committed rejoin ends, which needs a quorum of the other voters.
-UNREGISTERED_DISK: Final = (
-    "this node's database is not the one that the cluster has registered; waiting for its request to rejoin to be "
-    "committed"
-)
-OUTDATED_DISK: Final = (
-    "a peer has a statement signed by this node that is missing from its database, probably because a backup was "
-    "restored"
-)
 
 
 class RestartRecovery:

@@ -25,7 +25,6 @@ from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
 from replication.cli.agents.status_list import StatusListMetrics
-from replication.cli.local.doctor import check_status_lists
 from replication.enforcer.errors import SourceError
 from replication.enforcer.gate import cache, sources, sync
 from replication.enforcer.gate.cache import StatusListCache
@@ -38,6 +37,7 @@ from replication.protocol.schema.epochs import AddExecutor, Remove, RepairClock
 from replication.protocol.verify import status_list
 from replication.protocol.verify.epochs import EpochsFile
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
+from replication.ui.doctor import check_status_lists
 
 MAX_AGE_SECONDS = 60
 UNVERIFIABLE = "unverifiable"

@@ -15,12 +15,12 @@ Denials are kept only in memory. A node that restarts loses its own denials, but
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from enum import StrEnum
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.names import lineage
 from agent_consensus.formats.tags import is_opaque
 from agent_consensus.formats.transcripts import Transcript
+from replication.api.messages import Problem
 from replication.node.core.state_machine import Core
 from replication.node.permits.core.denials import DEFAULT_MAX_DENIALS, DenialMemory
 from replication.policy.checks.secrets import HIDDEN_ADDRESS
@@ -52,22 +52,6 @@ class Judgment(NamedTuple):
     def error(cls, code: VerdictCode, explanation: str) -> Judgment:
         """Return an `error` verdict. Its reason repeats the code, which users look up in the troubleshooting guide."""
         return cls(VerdictValue.ERROR, f"{code}: {explanation}", code)
-
-
-class Problem(StrEnum):
-    """Something that went wrong with a permit request, and that is not the code of its verdict.
-
-    Callers pass a member to `ProblemCounter.add`. Its value appears in the metrics and in `acp doctor`.
-    """
-
-    TRANSCRIPT_MISSING = "transcript_missing"
-    """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
-    VERDICTS_DROPPED = "verdicts_dropped"
-    """The full verdict log dropped a verdict before its retention period ended."""
-    LOG_REPLACED = "log_replaced"
-    """The node has replaced its damaged verdict log with an empty one."""
-    RECORDING_FAILED = "recording_failed"
-    """A tool call was not recorded, because the disk failed or was too slow. The verdict is not affected."""
 
 
 _REQUEST_ERRORS: Final = (

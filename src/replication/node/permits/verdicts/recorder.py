@@ -23,7 +23,7 @@ from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.logs import LimitedLog
-from replication.node.permits.core.permit_evaluator import Problem
+from replication.api.messages import Problem
 from replication.node.permits.permit_quotas import REQUEST_OVERHEAD_BYTES, ProblemCounter
 from replication.protocol.schema.permits import PermitRequest
 from replication.protocol.schema.recordings import RecordingEncoder

@@ -18,10 +18,9 @@ from replication._util.limits import DAY_MS, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, f
 from replication._util.logs import LimitedLog
 from replication._util.times import host_time_ms
 from replication.api import messages
-from replication.api.messages import Decision, QuotaUsage
+from replication.api.messages import Decision, Problem, QuotaUsage
 from replication.errors import StorageError
 from replication.node.errors import NotSigningError, VerdictLogDamagedError
-from replication.node.permits.core.permit_evaluator import Problem
 from replication.node.permits.permit_quotas import ProblemCounter
 from replication.node.permits.verdicts import verdict_search
 from replication.node.permits.verdicts.seen_agents import SeenAgentTable, SeenRow
@@ -36,7 +35,7 @@ from replication.node.permits.verdicts.verdict_log import (
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
-from replication.node.setup.directory import CheckedNodeDirectory
+from replication.node.setup.directory import REPLACED_FILE, CheckedNodeDirectory
 from replication.node.storage.database import Section, Store
 from replication.node.storage.proofs import root_proof
 from replication.node.storage.volume import MIB, Volume, delete_database
@@ -51,9 +50,6 @@ from replication.protocol.verify.permits import LogExcerpt
 T = TypeVar("T")
 
 LOG_FILE: Final = "verdicts.db"
-
-REPLACED_FILE: Final = "verdicts.replaced"
-"""The file that records the last replacement of a damaged log."""
 
 CHECK_SECONDS: Final = 1.0
 """The interval at which the age of the open segment and the free space are checked."""
