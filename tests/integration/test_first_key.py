@@ -35,7 +35,7 @@ from replication.node.storage.state_transfer import Installer, state_lines
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.schema.records import Prepare, QuorumCertificate, Signed, VerdictRoot
-from replication.protocol.verify.copies import LogCopy
+from replication.protocol.verify.copies import LogCopy, Replays
 from replication.protocol.verify.export import Export
 from replication.protocol.verify.permits import LogExcerpt, PermitAudit, RootProof
 from replication.ui.console import verifier_main
@@ -212,9 +212,10 @@ def test_comparison_of_copies_blames_only_the_fork_and_not_a_node_that_catches_u
     genuine, lagging = grown(), founded()
     lagging.decide("quarantine", "early")
     copies = {}
+    replays: Replays = {}
     for voter, builder in {"m1": forged(), "x1": lagging, "x2": genuine, "x3": genuine}.items():
         copies[voter] = LogCopy()
-        copies[voter].verify(builder.export(), known_epochs(genuine), lambda _: None)
+        copies[voter].verify(builder.export(), known_epochs(genuine), replays, lambda _: None)
     results = [_report(voter, copies, None, copies["x3"].size).result for voter in copies]
     assert results == ["invalid", "behind", "valid", "valid"]
 

@@ -12,7 +12,7 @@ from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, progress_bar, result_line, table
 from replication.errors import DataLossError, RemoteError, ResponseError
 from replication.protocol.errors import UpgradeNeededError
-from replication.protocol.verify.copies import LogCopy
+from replication.protocol.verify.copies import LogCopy, Replays
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +44,10 @@ def verify(options: ConnectionOptions) -> CommandResult:
     with Client(options.cluster_config()[0], rounds=1, timeout_seconds=options.timeout) as client:
         claimed, errors = _read_sizes(client, options.node)
         copies = {voter: LogCopy() for voter in _voters(client, options.node)}
+        replays: Replays = {}
         for voter in (voter for voter in copies if voter in claimed):
             try:
-                _fetch(client, voter, copies[voter], claimed[voter])
+                _fetch(client, voter, copies[voter], replays, claimed[voter])
             except (RemoteError, ResponseError, UpgradeNeededError) as error:
                 errors[voter] = error
     # The log grows while the copies are fetched, so a node is behind only if it lacks entries from before the start.
@@ -86,10 +87,10 @@ def _read_sizes(client: Client, only: str | None) -> tuple[dict[str, int], dict[
     return sizes, errors
 
 
-def _fetch(client: Client, voter: str, copy: LogCopy, claimed_size: int) -> None:
+def _fetch(client: Client, voter: str, copy: LogCopy, replays: Replays, claimed_size: int) -> None:
     with progress_bar(f"Verifying {voter}") as show:
         lines = (line.encode() for line in client.export_chain(node=voter))
-        copy.verify(lines, client.epoch_chain(), lambda size: show(size, max(size, claimed_size)))
+        copy.verify(lines, client.epoch_chain(), replays, lambda size: show(size, max(size, claimed_size)))
 
 
 def _report(voter: str, copies: Mapping[str, LogCopy], error: Exception | None, expected_size: int) -> NodeReport:

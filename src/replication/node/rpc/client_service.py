@@ -88,8 +88,8 @@ SEARCH_SPAN: Final = 20_000
 
 EPOCH_PAGE_SIZE: Final = 100
 
-EXPORT_BLOCKS: Final = 4
-"""The number of blocks per database read during an export.
+EXPORT_BYTES: Final = 64 * 1024
+"""The size at which a database read of an export ends, after the block that reaches it.
 
 This bounds how long other work waits, because reading a full block takes a tenth of a second.
 """
@@ -670,7 +670,7 @@ class ClientService:
             return [entry for cursor, entry in self._tail.items() if cursor >= start]
 
     async def _lines(self, export: Iterator[bytes]) -> list[bytes]:
-        return await self._driver.read(lambda _: list(islice(export, EXPORT_BLOCKS)))
+        return await self._driver.read(lambda _: _next_lines(export))
 
     async def _verify(self) -> messages.ChainVerification:
         """Export this node's audit log and check the export with the offline verifier.
@@ -791,6 +791,15 @@ def _entries(store: Store, start: int) -> list[EntryInfo]:
     if start < store.base.size:
         raise ArchivedError(f"Audit entry {start} is archived. Start at entry {store.base.size} or later.")
     return [responses.entry(store, height, entry) for height, entry in store.entries(start, READ_BATCH_SIZE)]
+
+
+def _next_lines(export: Iterator[bytes]) -> list[bytes]:
+    lines: list[bytes] = []
+    size = 0
+    while size < EXPORT_BYTES and (line := next(export, b"")):
+        lines.append(line)
+        size += len(line)
+    return lines
 
 
 def _bounded(lines: list[bytes]) -> Iterator[messages.ExportChunk]:

@@ -2,18 +2,67 @@
 
 Each copy is verified like an export. Two valid copies can still conflict, but only if more voters are faulty than the
 cluster tolerates.
+
+The copies of correct nodes have the same blocks, so a block that an earlier copy has proven is not replayed again.
+Every line of every copy is still read, and is either identical to a verified line or checked against its header.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from hashlib import sha256
+from itertools import tee
 
 from replication.errors import VerificationError
 from replication.protocol.errors import OutgrownError
-from replication.protocol.schema.records import Entry, Header
+from replication.protocol.schema.records import Header
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.export import ExportChain
+from replication.protocol.verify.errors import require
+from replication.protocol.verify.export import (
+    Export,
+    ExportChain,
+    Observer,
+    VerifiedBlock,
+    certified_header,
+    check_entries,
+)
+from replication.protocol.verify.replay import AuditLogReplay
+
+Replays = dict[tuple[str, str], tuple[AuditLogReplay, dict[int, tuple[bytes, VerifiedBlock]]]]
+"""The work that verifying the earlier copies has left, by the hashes of the blocks from which a copy starts.
+
+Each item has the replay after the longest such copy, and by height each block with the SHA-256 of its line.
+"""
+
+
+class _CopyChain(ExportChain):
+    """A verifier for one copy that continues the replay of earlier copies. Its summary can count their later blocks."""
+
+    def __init__(self, known: EpochChain, observe: Observer, replays: Replays) -> None:
+        super().__init__(known, observe)
+        self._replays = replays
+
+    def _start(self, first: Export, lines: Iterator[bytes]) -> tuple[AuditLogReplay, Header, Header]:
+        replay, header, approval = super()._start(first, lines)
+        replay, self._blocks = self._replays.setdefault((header.hash, approval.hash), (replay, {}))
+        return replay, header, approval
+
+    def _verify_block(self, line: bytes, parent: Header, replay: AuditLogReplay) -> VerifiedBlock:
+        height = parent.height + 1
+        digest = sha256(line).digest()
+        if height not in self._blocks:
+            self._blocks[height] = digest, super()._verify_block(line, parent, replay)
+        verified_digest, verified = self._blocks[height]
+        if digest == verified_digest:
+            self._observe(parent, verified.entries)
+            return verified
+        # A correct node can have another commit certificate for the block, or may have erased the block's evidence.
+        block, _ = self._read_block(line, parent)
+        require(certified_header(block, replay.epoch_chain) == verified.header, "an earlier copy has another block")
+        check_entries(block, verified.header, parent.size, parent.head)
+        block.disclosed()
+        return verified
 
 
 @dataclass(slots=True)
@@ -35,28 +84,39 @@ class LogCopy:
     _hashes: dict[int, str] = field(default_factory=dict)
     """The hash of the entry at each position. The positions from `size` on belong to a block that did not verify."""
 
-    def verify(self, lines: Iterable[bytes], known: EpochChain, on_progress: Callable[[int], object]) -> None:
+    def verify(
+        self, lines: Iterable[bytes], known: EpochChain, replays: Replays, on_progress: Callable[[int], object]
+    ) -> None:
         """Verify the lines of the node's export. If reading them raises an error, the part before it stays verified.
 
         Args:
-            lines: The export.
+            lines: The export. If `replays` is not empty, the lines stay in memory until the method returns.
             known: The verified epochs, which expose blocks that retired keys have signed. They are not changed.
+            replays: A dictionary that is empty at first, and that the calls for all copies share.
             on_progress: A function that receives `size` after each block.
         """
 
-        def observe(verified: Header, following: Sequence[Entry]) -> None:
+        def observe(verified: Header, following: Sequence[str]) -> None:
             if known.is_proven(verified):  # Otherwise the first voter's fork would discredit the other copies.
                 self.size, self.head = verified.size, verified.head
-            self._hashes.update(enumerate((verified.head, *(entry.hash for entry in following)), verified.size - 1))
+            self._hashes.update(enumerate((verified.head, *following), verified.size - 1))
             on_progress(verified.size)
 
-        exports, remaining = ExportChain(known.copy(), observe), iter(lines)
-        try:
-            exports.add_one(next(remaining, b""), remaining)
-            self.checkpoint = exports.finish().checkpoint
-        except VerificationError as error:
-            self.problem = str(error)
-            self._is_outgrown = isinstance(error, OutgrownError)
+        # Earlier copies can only help to accept this one, because they may be the false ones. After a failure, the same
+        # lines are judged on their own. Fetching them again would let the node take back the proof of its fault.
+        attempts = [replays.copy(), {}] if replays else [{}]
+        replays.clear()  # A replay can fail in the middle of a block, so only a valid copy passes its replays on.
+        for attempt, remaining in zip(attempts, tee(lines, len(attempts)), strict=True):
+            self.size, self.head, self.problem, self._hashes = 0, "", "", {}
+            exports = _CopyChain(known.copy(), observe, attempt)
+            try:
+                exports.add_one(next(remaining, b""), remaining)
+                self.checkpoint = exports.finish().checkpoint
+                replays |= attempt
+                return
+            except VerificationError as error:
+                self.problem = str(error)
+                self._is_outgrown = isinstance(error, OutgrownError)
 
     def is_invalid(self, others: Iterable[LogCopy]) -> bool:
         """Return whether the copy has a problem. It may end in an outgrown epoch if another copy proves that end."""

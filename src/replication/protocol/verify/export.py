@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from replication._util.codec import Digest, Number, TaggedStruct
 from replication._util.limits import MAX_LINE_BYTES
@@ -21,7 +21,6 @@ from replication.protocol.schema.genesis import Genesis, require_protocol
 from replication.protocol.schema.records import (
     GENESIS_PARENT,
     ClusterCreated,
-    Entry,
     Header,
     Tally,
     seconds,
@@ -34,8 +33,8 @@ from replication.protocol.verify.replay import AuditLogReplay
 T = TypeVar("T")
 
 
-Observer = Callable[[Header, Sequence[Entry]], None]
-"""A function that receives the last verified header, and the unverified entries that follow it, if any were read."""
+Observer = Callable[[Header, Sequence[str]], None]
+"""A function that receives the last verified header, and the hashes of any unverified entries that follow it."""
 
 
 class Export(TaggedStruct, frozen=True, tag="export"):
@@ -80,6 +79,14 @@ class ExportReport:
     executed: int
     faulty: tuple[str, ...]
     checkpoint: int = 0
+
+
+class VerifiedBlock(NamedTuple):
+    """What a verifier needs of a block that it has replayed. `entries` has the hashes of the block's audit entries."""
+
+    header: Header
+    entries: tuple[str, ...]
+    has_tally: bool
 
 
 def is_export(line: bytes) -> bool:
@@ -184,27 +191,20 @@ class ExportChain:
         known = self._known
         genesis = known.genesis
         require(first.cluster == genesis.cluster, "the audit log is from another cluster than the genesis file")
-        if first.checkpoint:
-            replay, header, approval = self._start_at_checkpoint(lines)
-        else:
-            replay, header = _start_at_genesis(lines, genesis)
-            approval = header
+        replay, header, approval = self._start(first, lines)
         require(header.height == first.checkpoint, "the checkpoint does not match the first line of the export")
         self._link(header)
         for line in islice(lines, max(0, first.height - first.checkpoint)):
-            replay.epoch_chain.require_supported(known)
             height = header.height + 1
             try:
-                block = _read(line, ExportedBlock)
-                self._observe(header, block.entries)
-                header = _next_block(block, header, replay)
+                header, _, has_tally = self._verify_block(line, header, replay)
                 # The first voter could otherwise approve a false state, and continue it with the genuine blocks.
                 require(height != approval.height or header == approval, "another block approved the checkpoint")
                 self._link(header)
             except VerificationError as error:
                 raise VerificationError(f"block {height}: {error}") from None
             # Other blocks are left out to save memory, because no decision certificate ends in them.
-            if known.is_outgrown(header.epoch) or any(isinstance(entry.data, Tally) for entry in block.entries):
+            if known.is_outgrown(header.epoch) or has_tally:
                 self._to_confirm.add(header.hash)
         require(
             (header.height, header.size, header.head) == (first.height, first.size, first.head),
@@ -219,6 +219,25 @@ class ExportChain:
             len(replay.open), {name: counts.get(name, 0) for name in ("approved", "rejected", "no_quorum", "expired")},
             counts.get("executed", 0), tuple(replay.faulty), first.checkpoint,
         )  # fmt: skip
+
+    def _start(self, first: Export, lines: Iterator[bytes]) -> tuple[AuditLogReplay, Header, Header]:
+        """Return the replay after an export's first block, that block, and the block that approved it."""
+        if first.checkpoint:
+            return self._start_at_checkpoint(lines)
+        replay, header = _start_at_genesis(lines, self._known.genesis)
+        return replay, header, header
+
+    def _verify_block(self, line: bytes, parent: Header, replay: AuditLogReplay) -> VerifiedBlock:
+        replay.epoch_chain.require_supported(self._known)
+        block, entries = self._read_block(line, parent)
+        has_tally = any(isinstance(entry.data, Tally) for entry in block.entries)
+        return VerifiedBlock(_next_block(block, parent, replay), entries, has_tally)
+
+    def _read_block(self, line: bytes, parent: Header) -> tuple[ExportedBlock, tuple[str, ...]]:
+        block = _read(line, ExportedBlock)
+        entries = tuple(entry.hash for entry in block.entries)
+        self._observe(parent, entries)
+        return block, entries
 
     def _link(self, header: Header) -> None:
         self._known.check_block(header)
@@ -260,26 +279,27 @@ def _start_at_genesis(lines: Iterator[bytes], genesis: Genesis) -> tuple[AuditLo
     require(
         header.state == genesis.document.status_list.root, "the initial status list does not match the genesis file"
     )
-    _check_entries(block, header, 0, "")
+    check_entries(block, header, 0, "")
     block.disclosed()
     return AuditLogReplay(EpochChain(genesis)), header
 
 
 def _next_block(block: ExportedBlock, parent: Header, replay: AuditLogReplay) -> Header:
-    header = _header(block, replay)
+    header = certified_header(block, replay.epoch_chain)
+    require(header.epoch == replay.epoch.number, f"the header has epoch {header.epoch}, expected {replay.epoch.number}")
     is_next = (header.parent, header.height) == (parent.hash, parent.height + 1)
     require(is_next, "the header does not follow the previous block")
     require(
         header.time_ms > parent.time_ms or replay.awaits_repair,
         "the block time is not later than that of the previous block",
     )
-    _check_entries(block, header, parent.size, parent.head)
+    check_entries(block, header, parent.size, parent.head)
     replay.block(header, list(block.entries))
     block.disclosed()
     return header
 
 
-def _check_entries(block: ExportedBlock, header: Header, size: int, head: str) -> None:
+def check_entries(block: ExportedBlock, header: Header, size: int, head: str) -> None:
     """Check that a block's entries match its header, and follow `size` entries whose last hash is `head`."""
     for entry in block.entries:
         is_next = (entry.sequence, entry.prev_hash, entry.timestamp) == (size, head, seconds(header.time_ms))
@@ -292,12 +312,11 @@ def _check_entries(block: ExportedBlock, header: Header, size: int, head: str) -
     )
 
 
-def _header(block: ExportedBlock, replay: AuditLogReplay) -> Header:
+def certified_header(block: ExportedBlock, epochs: EpochChain) -> Header:
+    """Verify a block's commit certificate, and return the header in it."""
     if block.commit is None:
         raise VerificationError("the commit certificate is missing")
-    header = replay.epoch_chain.check_commit(block.commit)
-    require(header.epoch == replay.epoch.number, f"the header has epoch {header.epoch}, expected {replay.epoch.number}")
-    return header
+    return epochs.check_commit(block.commit)
 
 
 def _read(line: bytes, kind: type[T]) -> T:

@@ -5,21 +5,28 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import grpc
 import pytest
+from msgspec import structs
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.protocol.checkpoints import prepare
 from tests.support.protocol.newer_protocol import activate_next_version, with_unknown_field
 from tests.support.protocol.recorder import Recorder
 
 from agent_consensus.formats.escape import RESULT_MARKER
+from replication._util.codec import decode, encode
 from replication.cli.common.main import ExitCode, main
+from replication.errors import VerificationError
 from replication.node.storage.checkpoints import prune
+from replication.protocol.crypto.keys import Signer, SigningKey
 from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.records import Header, QuorumCertificate, Signed
+from replication.protocol.verify.checkpoint import ExportedBlock
+from replication.protocol.verify.replay import AuditLogReplay
 
 Verify = Callable[..., tuple[int, dict[str, Any]]]
 
@@ -76,6 +83,59 @@ def edit_block(lines: list[bytes], height: int, edit: Callable[[Any], object]) -
     lines[height + 1] = json.dumps(block, sort_keys=True, separators=(",", ":")).encode()
 
 
+def sign_again(lines: list[bytes], height: int, keys: Mapping[str, Signer], **changes: Any) -> None:
+    """Give a block a commit certificate with the signatures of other keys, and with `changes` to its header."""
+    block = decode(lines[height + 1].rstrip(), ExportedBlock)
+    assert block.commit is not None
+    record = structs.replace(block.commit.record, header=structs.replace(block.commit.record.header, **changes))
+    signatures = {voter: Signed.by(voter, key, record).signature for voter, key in keys.items()}
+    lines[height + 1] = encode(structs.replace(block, commit=QuorumCertificate(record, signatures)))
+
+
+def test_audit_verify_replays_each_block_once_although_correct_copies_differ(
+    fake: FakeCluster, verify: Verify, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exports = fake.state.exports
+    sign_again(exports["node-2"], 2, dict(list(fake.recorder().builder.keys.items())[1:]))
+    edit_block(exports["node-2"], 1, lambda block: block.pop("disclosures"))
+    exports["node-3"] = history(fake, "agent-1", "agent-2", "agent-3").builder.export()
+    replayed = []
+    replay = AuditLogReplay.block
+
+    def record(self: AuditLogReplay, header: Header, entries: Any) -> None:
+        replayed.append(header.height)
+        replay(self, header, entries)
+
+    monkeypatch.setattr(AuditLogReplay, "block", record)
+    fake.calls.clear()
+    assert verify() == (ExitCode.OK, except_for())
+    assert replayed == [1, 2, 3, 4, 5, 6]
+    assert [node for method, node in fake.calls if method == "ExportChain"] == list(exports)
+
+
+def test_audit_verify_continues_no_replay_that_has_failed(verify: Verify, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The failure stands for a certified block whose last entry is false, after its others have changed the replay."""
+    replay = AuditLogReplay.block
+    failed: list[AuditLogReplay] = []
+
+    def fail_once(self: AuditLogReplay, header: Header, entries: Any) -> None:
+        assert self not in failed
+        replay(self, header, entries)
+        if header.height == 2 and not failed:
+            failed.append(self)
+            raise VerificationError("the tally is wrong")
+
+    monkeypatch.setattr(AuditLogReplay, "block", fail_once)
+    assert verify() == (ExitCode.VERIFICATION, except_for(node_1=("invalid", 2)))
+
+
+def test_audit_verify_rejects_the_known_entries_under_a_false_certified_header(
+    fake: FakeCluster, verify: Verify
+) -> None:
+    sign_again(fake.state.exports["node-2"], 2, fake.recorder().builder.keys, parent="0" * 64)
+    assert verify() == (ExitCode.VERIFICATION, except_for(node_2=("invalid", 2)))
+
+
 def test_audit_verify_prints_one_row_for_each_node(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["audit", "verify", "--dir", str(fake.directory)]) == ExitCode.OK
     _, *rows, conclusion = capsys.readouterr().out.splitlines()
@@ -97,6 +157,16 @@ def test_audit_verify_names_the_altered_entry(fake: FakeCluster, verify: Verify,
     [
         pytest.param(lambda lines: edit_block(lines, 2, lambda block: block["entries"].pop(1)), 3, id="deleted entry"),
         pytest.param(lambda lines: edit_block(lines, 2, lambda block: block.pop("commit")), 2, id="unsigned block"),
+        pytest.param(
+            lambda lines: sign_again(lines, 2, {f"node-{n}": SigningKey.generate() for n in (1, 2, 3)}),
+            2,
+            id="forged signatures",
+        ),
+        pytest.param(
+            lambda lines: edit_block(lines, 3, lambda block: block["disclosures"][0].update(evidence={"score": 0})),
+            6,
+            id="altered evidence",
+        ),
         pytest.param(lambda lines: lines.pop(3), 2, id="deleted block"),
         pytest.param(lambda lines: lines.pop(), 7, id="shorter than announced"),
         pytest.param(lambda lines: lines.insert(4, b"{"), 6, id="malformed block"),
@@ -116,6 +186,18 @@ def test_audit_verify_fails_for_valid_copies_that_conflict(
 ) -> None:
     fake.state.exports["node-3"] = history(fake, *targets).builder.export()
     assert verify() == (ExitCode.VERIFICATION, dict.fromkeys(fake.genesis.epoch.ids, ("conflict", 6)))
+
+
+def test_audit_verify_of_a_first_copy_that_ends_its_epoch_differently_blames_no_single_node(
+    fake: FakeCluster, verify: Verify
+) -> None:
+    fork = history(fake, "agent-1")
+    fork.change(UpdateRules(replace(fork.builder.epoch.rules, allow_vote_change=True)))
+    fake.state.exports["node-1"] = fork.builder.export()
+    fake.state.exports["node-2"] = history(fake, "agent-1", "agent-2", "agent-3").builder.export()
+    fake.calls.clear()
+    assert verify() == (ExitCode.VERIFICATION, dict.fromkeys(fake.genesis.epoch.ids, ("conflict", 6)))
+    assert [method for method, _ in fake.calls].count("ExportChain") == 4, "no node can take its response back"
 
 
 def test_audit_verify_rejects_blocks_after_the_end_of_their_epoch(fake: FakeCluster, verify: Verify) -> None:
