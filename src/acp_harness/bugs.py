@@ -555,7 +555,7 @@ BUGS: Final = (
     _bug("censorship-ignored", "a coordinator is not suspected for omitting a command", "censors",
          (_MEMPOOL, "return next(iter(self._timers.values()), None)", "return None")),
     _bug("coordinator-never-suspected", "replicas never suspect the coordinator", "lossy",
-         _return_early(_REPLICA, "        if self.signing_disabled_reason:\n            return\n        is_resend_due")),
+         _return_early(_REPLICA, "        if self.signing_disabled_reason:\n            return None\n        is_resend_due")),
     _bug("timeouts-not-adaptive", "each commit resets the timeouts, regardless of the measured block times", "slow",
          (_PACEMAKER, "return min(max(1.0, needed), 1 << self._settings.max_backoff)", "return 1.0")),
     _bug("missing-blocks-ignored", "a node ignores certificates for blocks that it lacks", "lossy",

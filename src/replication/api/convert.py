@@ -13,10 +13,10 @@ import json
 from collections.abc import Mapping
 from functools import cache
 from math import isfinite
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from msgspec import Raw, Struct
 
@@ -116,23 +116,39 @@ def plain(value: Any) -> Any:
     return msgspec.to_builtins(value)
 
 
-@cache
-def _enum_numbers(field: FieldDescriptor) -> dict[str, int]:
-    """Return a mapping from the value names of a protobuf enum field to their numbers.
+class _Field(NamedTuple):
+    """The facts about a protobuf field that a conversion needs, because reading them from its descriptor is slow.
 
-    The names are lowercase and omit the enum's prefix.
-
-    The UNSPECIFIED value is omitted, so that it is neither sent nor accepted.
+    Attributes:
+        numbers: The numbers of an enum's values by their lowercase names without the enum's prefix, or None for another
+            type. The UNSPECIFIED value is omitted, so that it is neither sent nor accepted.
+        names: The inverse of `numbers`.
     """
-    unspecified, *values = field.enum_type.values if field.enum_type else ()
-    prefix = unspecified.name.removesuffix("UNSPECIFIED")
-    return {value.name.removeprefix(prefix).lower(): value.number for value in values}
+
+    is_json: bool
+    is_repeated: bool
+    has_presence: bool
+    message_type: Descriptor | None
+    numbers: dict[str, int] | None
+    names: dict[int, str]
+
+    @classmethod
+    def of(cls, field: Any) -> _Field:
+        numbers = None
+        if field.enum_type is not None:
+            unspecified, *values = field.enum_type.values
+            prefix = unspecified.name.removesuffix("UNSPECIFIED")
+            numbers = {value.name.removeprefix(prefix).lower(): value.number for value in values}
+        names = {number: name for name, number in (numbers or {}).items()}
+        return cls(
+            field.name.endswith("_json"), field.is_repeated, field.has_presence, field.message_type, numbers, names
+        )
 
 
 @cache
-def _enum_names(field: FieldDescriptor) -> dict[int, str]:
-    """Return the lowercase names of an enum field's values, by number."""
-    return {number: name for name, number in _enum_numbers(field).items()}
+def _layout(descriptor: Descriptor) -> dict[str, _Field]:
+    """Return the fields of a protobuf message type, by name."""
+    return {field.name: _Field.of(field) for field in descriptor.fields}
 
 
 def _message_fields(value: Struct, descriptor: Any) -> dict[str, Any]:
@@ -147,40 +163,36 @@ def _message_fields(value: Struct, descriptor: Any) -> dict[str, Any]:
             if not isinstance(item, dict | Raw):
                 raise ValueError(f"protobuf message {descriptor.name} has no field {name!r}")
             fields[f"{name}_json"] = msgspec.json.encode(item, order="sorted").decode()
-        elif field.enum_type is not None:
+        elif field.numbers is not None:
             # For an unknown name, protobuf raises the ValueError.
-            fields[name] = _enum_numbers(field).get(item, item)
+            fields[name] = field.numbers.get(item, item)
         elif field.message_type is None:
             fields[name] = item
-        elif field.is_repeated:
-            fields[name] = [_message_fields(element, field.message_type) for element in item]
-        else:
+        elif not field.is_repeated:
             fields[name] = _message_fields(item, field.message_type)
+        elif item:
+            fields[name] = [_message_fields(element, field.message_type) for element in item]
     return fields
-
-
-@cache
-def _layout(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
-    """Return the fields of a protobuf message type, by name."""
-    return {field.name: field for field in descriptor.fields}
 
 
 def _struct_fields(message: Message) -> dict[str, Any]:
     """Convert a protobuf message to a dictionary of struct field values, without validating them."""
     fields: dict[str, Any] = {}
-    for name, field in _layout(message.DESCRIPTOR).items():
-        item = getattr(message, name)
-        if name.endswith("_json"):
-            fields[name.removesuffix("_json")] = json_object(item, name) if item else None
-        elif field.has_presence and not message.HasField(name):
+    for name, (is_json, is_repeated, has_presence, message_type, _, names) in _layout(message.DESCRIPTOR).items():
+        if has_presence and not is_json and not message.HasField(name):
             fields[name] = None
-        elif field.enum_type is not None:
+            continue
+        item = getattr(message, name)
+        if is_json:
+            fields[name.removesuffix("_json")] = json_object(item, name) if item else None
+        elif names:
             # An unspecified or unknown value stays a number, which fails validation against a string enum.
-            fields[name] = _enum_names(field).get(item, item)
-        elif field.message_type is None:
-            fields[name] = list(item) if field.is_repeated else item
+            fields[name] = names.get(item, item)
+        elif message_type is None:
+            fields[name] = item[:] if is_repeated else item
         else:
-            fields[name] = [_struct_fields(element) for element in item] if field.is_repeated else _struct_fields(item)
+            # Iterating over a repeated field ends with an exception, which costs more than a copy.
+            fields[name] = list(map(_struct_fields, item[:])) if is_repeated else _struct_fields(item)
     return fields
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 from msgspec import DecodeError, structs
 from msgspec.json import Decoder, Encoder
@@ -135,6 +135,8 @@ class WorkerPipe(asyncio.SubprocessProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.SubprocessTransport", transport)
         self._stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(0))
+        # A pipe holds no more. With asyncio's 256 KiB, the node's allocator would map and unmap memory for each read.
+        cast("Any", self._transport.get_pipe_transport(1)).max_size = 64 * 1024
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         if self._timed_out is not None:

@@ -119,7 +119,7 @@ class Inbox:
 
     def due_ms(self, now_ms: float) -> float:
         """Return the time at which the next message can be taken, or infinity if the inbox is empty."""
-        return min((max(now_ms, self._resumes_ms(lane)) for lane in self._waiting), default=inf)
+        return max(now_ms, min(map(self._resumes_ms, self._waiting))) if self._waiting else inf
 
     def _resumes_ms(self, lane: str) -> float:
         """Return the time at which the node may resume processing messages from the queue `lane`.

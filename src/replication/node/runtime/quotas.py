@@ -306,6 +306,9 @@ class ReadScheduler:
     def __init__(self) -> None:
         self._waiting: FairQueue[CallerUsage, tuple[Callable[[Store], Any], asyncio.Future[Any]]] = FairQueue()
 
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
     def add(self, function: Callable[[Store], T]) -> asyncio.Future[T]:
         """Queue a read on behalf of the current caller, and return a future for its result."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()

@@ -7,7 +7,7 @@ core: it reads the store and receives the time in milliseconds as an argument.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,32 +56,34 @@ class _PeerProgress:
 class Retention:
     """The scheduler for erasing expired evidence and fetching missing evidence.
 
-    In each method, `cutoff_ms` is the block time before which evidence is kept only while it is needed.
+    `cutoff_at` takes the current time, and returns the block time before which only needed evidence is kept.
     """
 
-    def __init__(self, disclosures: Disclosures) -> None:
+    def __init__(self, disclosures: Disclosures, cutoff_at: Callable[[int], int]) -> None:
         self._disclosures = disclosures
+        self._cutoff_at = cutoff_at
         self._peers: defaultdict[str, _PeerProgress] = defaultdict(_PeerProgress)
         self._first_ms: int | None = None
         self._erase_ms = 0
         self._erased_up_to = 0
         self._request_ms = 0
 
-    def take_expired(self, now_ms: int, cutoff_ms: int) -> list[int]:
+    def take_expired(self, now_ms: int) -> list[int]:
         """Return the numbers of the proposals whose evidence the caller must erase now."""
         if self._first_ms is None:
             self._first_ms = now_ms + FIRST_PASS_MS
         if now_ms < max(self._first_ms, self._erase_ms):
             return []
-        numbers, self._erased_up_to = self._disclosures.expired(self._erased_up_to, cutoff_ms)
+        numbers, self._erased_up_to = self._disclosures.expired(self._erased_up_to, self._cutoff_at(now_ms))
         self._erase_ms = now_ms + (STEP_MS if self._erased_up_to else PASS_MS)
         return numbers
 
-    def take_request(self, peers: Iterable[str], now_ms: int, cutoff_ms: int) -> tuple[str, int, int] | None:
+    def take_request(self, peers: Iterable[str], now_ms: int) -> tuple[str, int, int] | None:
         """Return the peer, starting height and timeout of the next request for missing evidence, or None."""
         if now_ms < self._request_ms:
             return None
         self._request_ms = now_ms + STEP_MS
+        cutoff_ms = self._cutoff_at(now_ms)
         if self._disclosures.first_missing(0, cutoff_ms) is None:
             return None
         # Peers take turns, and each has its own position and its own request in flight. If a peer withholds evidence or

@@ -44,5 +44,10 @@ def schedule_checkpoint(state: State) -> None:
 
 
 def _is_a_third_full(state: State) -> bool:
-    parts = (quotas.fill(state, voter, part) for voter in state.epoch.ids for part in quotas.Part)
+    parts = (quotas.fill(state, _fullest(state, part), part) for part in quotas.Part)
     return any(3 * taken >= size for taken, size in parts)
+
+
+def _fullest(state: State, part: quotas.Part) -> str:
+    """Return the voter that has used the most of its part. The parts of all voters have the same size."""
+    return max(state.epoch.ids, key=lambda voter: quotas.used_bytes(state, quotas.path(voter, part)[0]))

@@ -59,6 +59,7 @@ def index_bytes(target: str) -> int:
     return 1024 + 4 * len(target)
 
 
+@cache
 def block_bytes(n: int) -> int:
     """Return the size of a block without its commands: the header, the commit certificate and a partly used page."""
     return header_length(n) + PAGE_BYTES
@@ -90,11 +91,13 @@ def ballot_length(votes: Iterable[Vote]) -> int:
     return ENVELOPE_BYTES + sum(len(vote.line) + VOTE_ID_BYTES for vote in votes)
 
 
+@cache
 def prepaid_vote_bytes(n: int) -> int:
     """Return the most that a proposal pays for one voter's vote."""
     return alone_bytes(LONGEST_VOTE_ENTRY, n)
 
 
+@cache
 def prepaid_tally_bytes(n: int) -> int:
     """Return the most that a proposal pays for its tally. A tally can name each voter twice, and a close request."""
     return alone_bytes(2 * ENVELOPE_BYTES + 200 * n, n)

@@ -54,7 +54,7 @@ class BatchTimer:
         """
         if count > self._count:
             self._count = count
-            self.until_ms = min(now_ms + self._grace_ms, self._latest_ms)
+            self.until_ms = max(self.until_ms, min(now_ms + self._grace_ms, self._latest_ms))
 
     def end_by(self, time_ms: int) -> None:
         """End the grace period no later than `time_ms`."""
@@ -76,3 +76,12 @@ def grace_ms(block_ms: int, heartbeat_ms: int) -> int:
     one of each.
     """
     return max(heartbeat_ms // 8, min(block_ms, heartbeat_ms) // 2, block_ms // 3)
+
+
+def return_ms(answered: int, grace_period_ms: int) -> int:
+    """Return the time that `answered` clients get to read their results, before a voter's grace period starts.
+
+    If the voter sent its next batch without some of them, the clients would split into two groups that take turns, and
+    every later block would be half empty. The time is at most one grace period.
+    """
+    return min(PROPOSAL_MS * (answered - 1), grace_period_ms)

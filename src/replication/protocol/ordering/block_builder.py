@@ -82,8 +82,9 @@ class BlockBuilder(Generic[E_]):
         self._send = send
         self._agenda: frozenset[str] | None = None
         """The digests of the batches that this replica has announced as coordinator in the current round."""
-        self._timer = BatchTimer()
-        """The coordinator's wait: for batches before it sends the agenda, and for ballots afterwards."""
+        self._batch_timer = BatchTimer()
+        self._ballot_timer = BatchTimer()
+        """The coordinator's waits: for batches before it sends the agenda, and for ballots afterwards."""
 
     # --------------------------------------------------------------------------------------------- forwarding commands
 
@@ -201,7 +202,9 @@ class BlockBuilder(Generic[E_]):
     @property
     def collect_due_ms(self) -> int | None:
         """The time at which the coordinator stops waiting for batches or ballots, or None if nothing is pending."""
-        return self._timer.until_ms if self.mempool or self._agenda else None
+        if self._agenda:
+            return self._ballot_timer.until_ms
+        return self._batch_timer.until_ms if self.mempool else None
 
     def _collect_batches(self, now_ms: int, announce: Callable[[list[Command]], None]) -> tuple[Command, ...] | None:
         """Wait for the voters' proposal batches, then announce them as the agenda of the next block.
@@ -211,8 +214,8 @@ class BlockBuilder(Generic[E_]):
         # Count authors and not proposals, so that one author can neither end the wait alone nor greatly raise the
         # number that the next round waits for.
         proposers = len({command.author for command in self.mempool.commands() if command.announces})
-        self._timer.extend(proposers, now_ms)
-        if proposers and self._timer.is_waiting(proposers, now_ms):
+        self._batch_timer.extend(proposers, now_ms)
+        if proposers and self._batch_timer.is_waiting(proposers, now_ms):
             return None
         selection = self._select() if self.mempool else Selection((), True)
         commands = fit_into_block(selection.commands)
@@ -220,7 +223,7 @@ class BlockBuilder(Generic[E_]):
         if not batches or selection.complete:
             return commands
         self._agenda = frozenset(batch.digest for batch in batches)
-        self._timer = BatchTimer(self._replica.epoch.n, now_ms, 2 * self._replica.grace_ms)
+        self._ballot_timer = BatchTimer(self._replica.epoch.n, now_ms, 2 * self._replica.grace_ms)
         announce(batches)
         return None
 
@@ -229,8 +232,8 @@ class BlockBuilder(Generic[E_]):
         epoch = self._replica.epoch
         voters = len({command.author for command in self.mempool.commands() if command.about})
         if voters >= epoch.n - epoch.max_faulty:  # The remaining voters may never vote.
-            self._timer.end_by(now_ms + self._replica.pacemaker.last_block_ms)
-        is_waiting = self._timer.is_waiting(voters, now_ms)
+            self._ballot_timer.end_by(now_ms + self._replica.pacemaker.last_block_ms)
+        is_waiting = self._ballot_timer.is_waiting(voters, now_ms)
         if is_waiting and voters <= 2 * epoch.max_faulty:
             return None  # Fewer than 2f + 1 voters cannot settle a proposal, so there is no need to count yet.
         selection = self._select()
@@ -281,9 +284,8 @@ class BlockBuilder(Generic[E_]):
     # ---------------------------------------------------------------------------------------------- rounds and epochs
 
     def begin_round(self) -> None:
-        """Discard the agenda and the batch timer of the previous round."""
+        """Discard the agenda of the previous round."""
         self._agenda = None
-        self._timer = BatchTimer()
 
     def ready_since_ms(self, block: Block, round_began_ms: int) -> int | None:
         """Return the start time for measuring how long this node's commands in `block` waited (§7).
@@ -297,14 +299,16 @@ class BlockBuilder(Generic[E_]):
         for command, started_ms in self.mempool.own(sha256(raw).hexdigest() for raw in block.commands):
             if not command.about:
                 times.append(started_ms)
-            elif self._application.select((command,), block.header.time_ms).commands:
+            elif not command.is_early and self._application.select((command,), block.header.time_ms).commands:
                 times.append(max(started_ms, round_began_ms))
         return min(times, default=None)
 
     def block_committed(self, block: Block, execution: E_, now_ms: int) -> None:
         """Remove the commands of a committed block from the mempool, and start waiting for the next batches."""
         pacemaker = self._replica.pacemaker
-        self._expect_batches(now_ms)  # Count the pending batches before the committed batches are removed.
+        # A block without batches answers no proposer, so the wait for the earlier proposers continues after it.
+        if any(command.announces for command in execution.effective):
+            self._expect_batches(now_ms)  # Count the pending batches before the committed batches are removed.
         self.mempool.discard(sha256(raw).hexdigest() for raw in block.commands)
         self.mempool.wake(execution.changed)
         self.mempool.restart_crowded_out_timers(
@@ -321,7 +325,7 @@ class BlockBuilder(Generic[E_]):
         # The f largest batches may come from faulty replicas, so they do not extend the wait.
         proposals = sum(sorted(sizes.values(), reverse=True)[replica.epoch.max_faulty :])
         wait_ms = min(2 * replica.grace_ms, replica.pacemaker.last_block_ms + PROPOSAL_MS * proposals)
-        self._timer = BatchTimer(len(sizes), now_ms, wait_ms)
+        self._batch_timer = BatchTimer(len(sizes), now_ms, wait_ms)
 
     def begin_epoch(self) -> None:
         """Drop the pending commands that are invalid in the new epoch."""

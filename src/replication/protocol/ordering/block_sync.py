@@ -13,6 +13,7 @@ time of a page from the other peers. With one faulty peer and two up-to-date pee
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -58,13 +59,12 @@ class BlockSync:
 
     def __init__(self) -> None:
         self._timeout_ms = MIN_TIMEOUT_MS
-        self._sources: dict[str, _SyncPeer] = {}
+        self._sources = defaultdict[str, _SyncPeer](_SyncPeer)
         self._virtual_time_ms = 0
 
     def record_height(self, peer: str, height: int) -> None:
         """Record that `peer` claims to have blocks up to `height`."""
-        source = self._sources.setdefault(peer, _SyncPeer())
-        source.height = max(source.height, height)
+        self._sources[peer].height = max(self._sources[peer].height, height)
 
     def choose(self, height: int, peers: Iterable[str], now_ms: int, *, probe: bool = False) -> str | None:
         """Return the peer to request the next blocks from, or None if there is no candidate.
@@ -73,7 +73,7 @@ class BlockSync:
         """
         candidates = []
         for peer in peers:
-            source = self._sources.setdefault(peer, _SyncPeer())
+            source = self._sources[peer]
             if source.backoff_until_ms <= now_ms and (probe or source.height > height):
                 candidates.append((source.spent_ms, peer))
         return min(candidates)[1] if candidates else None
@@ -83,7 +83,7 @@ class BlockSync:
 
         The timeout is shorter if another peer also claims to have the blocks.
         """
-        others = [self._sources.get(peer, _SyncPeer()) for peer in peers if peer != current_peer]
+        others = [self._sources[peer] for peer in peers if peer != current_peer]
         has_alternative = any(source.height > height for source in others)
         return self._timeout_ms if has_alternative else max(self._timeout_ms, ONLY_SOURCE_TIMEOUT_MS)
 

@@ -280,7 +280,10 @@ MESSAGES: Final[dict[type, MessageLimits]] = {
 `read_message` checks the size before it parses a message, and `Replica.receive` checks the sender first.
 """
 
-_TYPES_BY_TAG: Final = {type_tag(get_origin(kind) or kind): kind for kind in get_args(Message)}
+_TYPES_BY_TAG: Final = {
+    type_tag(get_origin(kind) or kind).encode(): (kind, MESSAGES[get_origin(kind) or kind].max_bytes)
+    for kind in get_args(Message)
+}
 
 _KIND: Final = re.compile(rb'"type":"([a-z]+)"[^{}]*}\Z')
 _TAIL_BYTES: Final = 128
@@ -340,8 +343,8 @@ def _message_type(raw: bytes) -> Any:
     if len(raw) > LARGEST_MESSAGE_BYTES:
         raise MalformedError(f"the message has {len(raw)} bytes; the limit is {LARGEST_MESSAGE_BYTES}")
     match = _KIND.search(raw[-_TAIL_BYTES:])
-    message_type = None if match is None else _TYPES_BY_TAG.get(match[1].decode())
-    if message_type is None or len(raw) > MESSAGES[get_origin(message_type) or message_type].max_bytes:
+    message_type, max_bytes = _TYPES_BY_TAG.get(match[1] if match else b"", (None, 0))
+    if message_type is None or len(raw) > max_bytes:
         raise MalformedError(
             f"the message has an unknown type, or its size of {len(raw)} bytes exceeds the limit for its type"
         )

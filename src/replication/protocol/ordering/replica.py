@@ -225,6 +225,22 @@ class Replica(Generic[E_]):
         self._times = BlockTimes()
         self._now_ms = 0
         self._floor_requested_ms = 0
+        self._watch_ms: int | None = None
+        """The time at which `_watch_coordinator` next has work to do, as of the last tick."""
+        self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
+            Signed: self._on_signed,
+            QuorumCertificate: self._on_certificate,
+            Proposed: self._on_proposed,
+            CommandOffer: self._on_offer,
+            Agenda: self._on_agenda,
+            Heartbeat: self._on_heartbeat,
+            TimeoutMessage: self._on_timeout,
+            TimeoutCertificate: self._on_timeout_certificate,
+            NewViewMessage: self._on_new_view,
+            LastSigned: self._on_last_signed,
+            BlockRequest: self._on_block_request,
+            Block: self._on_body,
+        }
         self._view: _View
         self._reset_for_epoch(restored.base_height)
 
@@ -248,7 +264,7 @@ class Replica(Generic[E_]):
     @property
     def coordinator(self) -> str:
         """The ID of the voter that coordinates (leads) the current view."""
-        return self.epoch.ids[self.view % self.epoch.n]
+        return self.epoch.ids[self._view.number % self.epoch.n]
 
     @property
     def is_coordinator(self) -> bool:
@@ -289,7 +305,7 @@ class Replica(Generic[E_]):
     @property
     def timed_out(self) -> bool:
         """Whether this replica has signed a TIMEOUT for the current view."""
-        return self._safety.state.timed_out_view >= self.view
+        return self._safety.state.timed_out_view >= self._view.number
 
     @property
     def signing_disabled_reason(self) -> str:
@@ -374,7 +390,7 @@ class Replica(Generic[E_]):
     @property
     def suspicion_reason(self) -> str:
         """The reason why this replica currently suspects the coordinator, or an empty string."""
-        return "" if self.signing_disabled_reason or self.timed_out else self._reason_to_suspect()
+        return "" if self.signing_disabled_reason or self.timed_out else self._first_passed(self._suspicion_deadlines())
 
     # ------------------------------------------------------------------------------------------------------- inputs
 
@@ -443,21 +459,7 @@ class Replica(Generic[E_]):
             may_commit = has_type(message, Commit) and message.record.epoch == self.epoch.number
             if message.record.epoch <= self.epoch.number and not may_commit:
                 return
-        handlers: dict[type[Message], Callable[[str, Any], None]] = {
-            Signed: self._on_signed,
-            QuorumCertificate: self._on_certificate,
-            Proposed: self._on_proposed,
-            CommandOffer: self._on_offer,
-            Agenda: self._on_agenda,
-            Heartbeat: self._on_heartbeat,
-            TimeoutMessage: self._on_timeout,
-            TimeoutCertificate: self._on_timeout_certificate,
-            NewViewMessage: self._on_new_view,
-            LastSigned: self._on_last_signed,
-            BlockRequest: self._on_block_request,
-            Block: self._on_body,
-        }
-        handlers[type(message)](sender, message)
+        self._handlers[type(message)](sender, message)
 
     def receive_committed(self, sender: str, block: Block, certificate: QuorumCertificate, now_ms: int) -> None:
         """Verify and commit a block that was fetched from a peer (§11). A block at a known height is ignored.
@@ -491,6 +493,7 @@ class Replica(Generic[E_]):
         deferred = self._view.deferred
         if deferred is not None and deferred[1].block.height <= self.height + 1:
             self._view.deferred = None
+            self._watch_ms = now_ms  # The rest of this tick is still due.
             try:
                 self.receive(*deferred, now_ms)
             except Exception as error:
@@ -505,7 +508,7 @@ class Replica(Generic[E_]):
             self._propose()
         elif self.is_coordinator and now_ms - self._round.sent_ms >= self._repeat_step_ms:
             self._repeat_step(self._round.block)
-        self._watch_coordinator()
+        self._watch_ms = self._watch_coordinator()
         if now_ms - self._builder.swept_ms >= self._settings.repeat_ms:
             self._builder.sweep(now_ms)
         if (attestation_ms := self._attestation_due_ms) is not None and now_ms >= attestation_ms:
@@ -515,7 +518,7 @@ class Replica(Generic[E_]):
             self._send_heartbeats()
 
     def next_tick_ms(self, now_ms: int) -> int:
-        """Return the time at which `tick` should be called next, if no other input arrives first."""
+        """Return the time of the next tick, if no other input arrives first. Call this method after `tick`."""
         settings = self._settings
         deferred = self._view.deferred
         times = [self._heartbeats.due_ms(now_ms, is_coordinator=self.is_coordinator)]
@@ -536,9 +539,8 @@ class Replica(Generic[E_]):
             times.append(self._builder.swept_ms + settings.repeat_ms)
         if (attestation_ms := self._attestation_due_ms) is not None:
             times.append(attestation_ms)
-        watch_ms = self._watch_due_ms()
-        if watch_ms is not None:
-            times.append(watch_ms)
+        if self._watch_ms is not None:
+            times.append(self._watch_ms)
         return max(now_ms, min(times))
 
     # ------------------------------------------------------------------------------------------------------ commands
@@ -1047,36 +1049,35 @@ class Replica(Generic[E_]):
 
     # ----------------------------------------------------------------------------------- suspecting the coordinator
 
-    def _watch_coordinator(self) -> None:
-        """Send SUSPECT if the coordinator appears to have failed (§5).
+    def _watch_coordinator(self) -> int | None:
+        """Send SUSPECT if the coordinator appears to have failed (§5), and return the time of the next check, if any.
 
         SUSPECT and TIMEOUT are resent periodically, in case a message was lost.
         """
         if self.signing_disabled_reason:
-            return
+            return None
         is_resend_due = self._now_ms >= self.pacemaker.complaint_due_ms
         if self.timed_out:
             if is_resend_due and self._safety.state.timeout is not None:
                 self.pacemaker.record_complaint(self._now_ms)
                 self._send(None, self._safety.state.timeout)
-            return
-        self._view.complaint = self._reason_to_suspect()
+            return self.pacemaker.complaint_due_ms
+        deadlines = self._suspicion_deadlines()
+        self._view.complaint = self._first_passed(deadlines)
         if not self._view.complaint:
-            return
-        if is_resend_due or not self.pacemaker.has_suspected(self.voter, self.view):
-            self.pacemaker.record_complaint(self._now_ms)
-            suspect = self._safety.sign_nonbinding(Suspect(self._cluster, self.epoch.number, self.view))
-            self.pacemaker.add_suspect(suspect, self._now_ms)
-            self._send(None, suspect)
-            self._consider_timeout()
+            return min(deadlines)[0] + 1 if deadlines else None
+        if not is_resend_due and self.pacemaker.has_suspected(self.voter, self.view):
+            return self.pacemaker.complaint_due_ms
+        self.pacemaker.record_complaint(self._now_ms)
+        suspect = self._safety.sign_nonbinding(Suspect(self._cluster, self.epoch.number, self.view))
+        self.pacemaker.add_suspect(suspect, self._now_ms)
+        self._send(None, suspect)
+        self._consider_timeout()
+        return self._now_ms  # The replica may have entered another view, which has its own deadlines.
 
-    def _reason_to_suspect(self) -> str:
-        """Return the reason why the coordinator appears to have failed, or an empty string.
-
-        If several deadlines have passed, the first reason is returned.
-        """
-        due = (reason for due_ms, reason in self._suspicion_deadlines() if self._now_ms > due_ms)
-        return next(due, "")
+    def _first_passed(self, deadlines: list[tuple[int, str]]) -> str:
+        """Return the reason of the first deadline in the list that has passed, or an empty string."""
+        return next((reason for due_ms, reason in deadlines if self._now_ms > due_ms), "")
 
     def _suspicion_deadlines(self) -> list[tuple[int, str]]:
         """Return every reason to suspect the coordinator (§5), each with the time after which it applies."""
@@ -1092,21 +1093,6 @@ class Replica(Generic[E_]):
             next_deadline_ms=self.timer_ms(self._application.next_deadline_ms),
         )
         return self.pacemaker.suspicion_deadlines(progress)
-
-    def _watch_due_ms(self) -> int | None:
-        """Return the time at which `_watch_coordinator` next has work to do, or None if no timer is running."""
-        if self.signing_disabled_reason:
-            return None
-        repeat_ms = self.pacemaker.complaint_due_ms
-        if self.timed_out:
-            return repeat_ms
-        deadlines = self._suspicion_deadlines()
-        if not deadlines:
-            return None
-        due_ms = min(deadline[0] for deadline in deadlines) + 1
-        if due_ms > self._now_ms:
-            return due_ms
-        return repeat_ms if self.pacemaker.has_suspected(self.voter, self.view) else due_ms
 
     def _on_suspect(self, sender: str, suspect: Signed[Suspect]) -> None:
         """Count a SUSPECT from another replica (§5)."""

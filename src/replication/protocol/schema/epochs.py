@@ -139,17 +139,17 @@ class Epoch:
         """The names of the voters, in the order in which they become coordinator."""
         return tuple(self._positions)
 
-    @property
+    @cached_property
     def n(self) -> int:
         """The number of voters."""
         return len(self.voters)
 
-    @property
+    @cached_property
     def max_faulty(self) -> int:
         """The number of Byzantine voters that the epoch tolerates (f)."""
         return max_byzantine_faults(self.n)
 
-    @property
+    @cached_property
     def quorum(self) -> int:
         """The number of signatures that a quorum certificate needs (Q).
 

@@ -330,6 +330,8 @@ class EpochChain:
 
         Every later epoch counts, because the removal of a faulty first voter must not give its key the power back.
         """
+        if number >= self.latest.number:  # A node asks this for every message.
+            return False
         quorum = commit_quorum_size(self.at(number).n)
         return any(epoch.number > number and epoch.max_faulty >= quorum for epoch in self.epochs)
 

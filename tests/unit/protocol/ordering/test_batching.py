@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -54,15 +55,7 @@ def test_batching_grace_period_scales_with_block_latency() -> None:
 @pytest.mark.slow
 def test_batching_with_concurrent_clients_puts_all_requests_in_one_block() -> None:
     world: Any = SmallWorld()
-    acknowledged = world.checkers.acknowledged
-
-    def propose_again(host: Host, answer: Any) -> None:
-        acknowledged(host, answer)
-        world.engine.after(world.rng.randrange(20_000), world.propose, world.names.index(host.voter))
-
-    world.checkers.acknowledged = propose_again
-    for client in range(16):
-        world.engine.after(7_000 * client, world.propose, client % 4)
+    keep_proposing(world, 16, lambda: world.rng.randrange(20_000), apart_us=7_000)
     world.pass_ms(600)
     sent = capture_messages(world)
     before = world.core(0).application.state
@@ -74,6 +67,46 @@ def test_batching_with_concurrent_clients_puts_all_requests_in_one_block() -> No
         late_ballots = sum(b'"late":true' in bytes(command) for command in commands)
         assert len(commands) - late_ballots <= 2 * 4
         assert late_ballots <= 4
+
+
+def keep_proposing(world: Any, clients: int, pause_us: Callable[[], int], apart_us: int = 500) -> list[int]:
+    """Let clients propose again after each result, and return a list that collects the decisions in each block."""
+    acknowledged, committed = world.checkers.acknowledged, world.checkers.committed
+    decisions: list[int] = []
+
+    def propose_again(host: Host, answer: Any) -> None:
+        acknowledged(host, answer)
+        world.engine.after(pause_us(), world.propose, world.names.index(host.voter))
+
+    def count(host: Host, block: Any) -> None:
+        committed(host, block)
+        if host is world.host(0):
+            decisions.append(len(block.execution.state.block.effects.decided))
+
+    world.checkers.acknowledged, world.checkers.committed = propose_again, count
+    for client in range(clients):
+        world.engine.after(apart_us * client, world.propose, client % 4)
+    return decisions
+
+
+@pytest.mark.slow
+def test_batching_with_many_clients_that_are_slower_than_a_grace_period_keeps_them_in_one_block() -> None:
+    world: Any = SmallWorld(is_unanimous=True)
+    grace_us = 1000 * world.core(0).replica.grace_ms
+    decisions = keep_proposing(world, 64, lambda: world.rng.randrange(grace_us * 5 // 4, grace_us * 7 // 4))
+    world.until(lambda: len(decisions) >= 8)
+    assert decisions[3:8] == [64] * 5
+
+
+@pytest.mark.slow
+def test_batching_with_a_block_of_late_votes_in_between_keeps_the_clients_in_one_block(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Host, "policy_us", 1)
+    world: Any = SmallWorld(is_unanimous=True)  # The last ballot misses each tally.
+    decisions = keep_proposing(world, 64, lambda: world.rng.randrange(20_000, 45_000))
+    world.until(lambda: len(decisions) >= 24)
+    assert set(decisions[4:]) == {0, 64}
 
 
 def test_stopped_voter_delays_batching_only_briefly(

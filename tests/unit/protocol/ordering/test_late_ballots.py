@@ -44,7 +44,7 @@ def test_coordinator_with_late_ballots_of_every_voter_still_waits_for_the_votes_
     core, block_builder = world.core(0), world.core(0).replica._builder
     world.propose()
     world.until(lambda: block_builder._agenda is not None)
-    now_ms = block_builder._timer.until_ms - 1
+    now_ms = block_builder._ballot_timer.until_ms - 1
     for host in world.hosts.values():
         vote = Vote("0" * 64, "approve", late=True)
         ballot = SignedBallot.by(
