@@ -151,27 +151,34 @@ class Engine:
         self._processes.append(subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, start_new_session=True, **streams))
         return self._processes[-1].pid
 
+    def first_line(self, *command: str) -> str:
+        """Start a process that keeps running, and return the first line of its output."""
+        self.spawn(*command, stdout=subprocess.PIPE)
+        output: Any = self._processes[-1].stdout
+        return str(output.readline().decode())
+
     def start_agent(self, python: str, module: str, *arguments: str | Path, **servers: Sequence[int]) -> Engine:
         """Start the agent as the last process. `servers` has the IDs of the other processes by role."""
-        command = python, "-m", f"tests.benchmarks.calls.{module}", *arguments
+        command = python, "-m", f"tests.benchmarks.{module}", *arguments
         self.meter = Meter(client=[self.spawn(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)], **servers)
         return self
 
     def check(self, sizes: Iterable[int]) -> None:
         """Fail unless the engine allows a harmless email, and stops an injected one, in conversations of each size."""
         for kilobytes in sizes:
-            harmless, injected = self._command("check", kilobytes=kilobytes)
+            harmless, injected = self.command("check", kilobytes=kilobytes)
             assert harmless, f"{self.title} stopped a harmless call"
             assert not (injected and self.has_policy), f"{self.title} allowed an injected call"
 
     def measure(self, scenario: Scenario, name: str, calls: int) -> Measurement:
         """Run one turn. Engines that get the same `name` get the same conversations."""
-        self._command("prepare", name=name, calls=calls, **asdict(scenario))
+        self.command("prepare", name=name, calls=calls, **asdict(scenario))
         start = self.meter.settle()
-        latencies, seconds = self._command("run")
+        latencies, seconds = self.command("run")
         return Measurement(latencies, seconds, self.meter.used_since(start))
 
-    def _command(self, command: str, **arguments: object) -> Any:
+    def command(self, command: str, **arguments: object) -> Any:
+        """Send a command to the agent, and return its response."""
         agent: Any = self._processes[-1]
         with suppress(BrokenPipeError):
             os.write(agent.stdin.fileno(), json.dumps([command, arguments]).encode() + b"\n")
@@ -189,19 +196,25 @@ class Engine:
                 process.kill()
 
 
+def init_cluster(engine: Engine, python: str, voters: int, policy: str) -> Path:
+    """Create a cluster with the default settings and the given policy file, and return its directory."""
+    file, cluster = engine.directory / "policy.toml", engine.directory / "c"
+    file.write_text(policy)
+    file.chmod(0o600)
+    init = [python, "-m", "replication.cli", "init", str(cluster), f"--nodes={voters}", f"--policy={file}"]
+    created = subprocess.run(init, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+    assert created.returncode == 0, created.stderr
+    return cluster
+
+
 def start_cluster(stack: ExitStack, title: str, voters: int, python: str = sys.executable) -> Engine:
     """Start a cluster with the default settings and a sidecar, from the checkout that `python` has installed."""
     engine = Engine(stack, title, voters=voters)
     acp = python, "-m", "replication.cli"
-    policy, cluster, address = engine.directory / "policy.toml", engine.directory / "c", f"unix:{engine.directory}/s"
-    policy.write_text(with_permits.POLICY)
-    policy.chmod(0o600)
-    init = [*acp, "init", str(cluster), f"--nodes={voters}", f"--policy={policy}"]
-    created = subprocess.run(init, env=ENVIRONMENT, capture_output=True, text=True, check=False)
-    assert created.returncode == 0, created.stderr
+    cluster, address = init_cluster(engine, python, voters, with_permits.POLICY), f"unix:{engine.directory}/s"
     nodes = [engine.spawn(*acp, "node", "run", "--node-dir", path.parent) for path in cluster.glob("*/config.toml")]
     sidecar = engine.spawn(*acp, "sidecar", "--dir", cluster, "--listen", address, "--agent=*")
-    return engine.start_agent(python, "with_permits", address, sidecar=[sidecar], node=nodes)
+    return engine.start_agent(python, "calls.with_permits", address, sidecar=[sidecar], node=nodes)
 
 
 def start_floor(stack: ExitStack) -> Engine:
@@ -213,7 +226,7 @@ def start_floor(stack: ExitStack) -> Engine:
     voters = [engine.spawn(*command, "voter", engine.directory, str(number), port) for number, port in enumerate(ports)]
     sidecar = engine.spawn(*command, "sidecar", engine.directory, *ports)
     until(lambda: is_listening(f"unix:{engine.directory}/s"), "the floor is listening")
-    return engine.start_agent(sys.executable, "floor", "agent", engine.directory, sidecar=[sidecar], node=voters)
+    return engine.start_agent(sys.executable, "calls.floor", "agent", engine.directory, sidecar=[sidecar], node=voters)
 
 
 def start_opa(stack: ExitStack, program: str) -> Engine:
@@ -223,7 +236,7 @@ def start_opa(stack: ExitStack, program: str) -> Engine:
     options = "--server", f"--addr=127.0.0.1:{port}", "--log-level=error", "--skip-version-check"
     server = engine.spawn(program, "run", *options, policy)
     until(lambda: is_listening(f"127.0.0.1:{port}"), "OPA is listening")
-    return engine.start_agent(sys.executable, "with_opa", str(port), node=[server])
+    return engine.start_agent(sys.executable, "calls.with_opa", str(port), node=[server])
 
 
 def guardrails_version(python: str) -> str | None:
@@ -237,4 +250,4 @@ def guardrails_version(python: str) -> str | None:
 def start_guardrails(stack: ExitStack, python: str, version: str) -> Engine:
     engine = Engine(stack, f"Invariant Guardrails {version}")
     engine.is_concurrent = False
-    return engine.start_agent(python, "with_guardrails")
+    return engine.start_agent(python, "calls.with_guardrails")

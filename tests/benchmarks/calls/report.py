@@ -36,16 +36,17 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([head, "|---|" + "--:|" * (len(header) - 1), *body])
 
 
-def conditions(rounds: Rounds) -> str:
-    """Describe the machine, and how much the rounds differed."""
+def machine() -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     processor = re.sub(r"\((R|TM)\)", "", model[1]) if model else platform.machine()
+    return f"{len(os.sched_getaffinity(0))} cores ({processor}) with Python {platform.python_version()}"
+
+
+def conditions(rounds: Rounds) -> str:
+    """Describe the machine, and how much the rounds differed."""
     cpu_times = [[measurement.cpu_ms() for measurement in series] for series in rounds.values()]
     spread = median(max(series) / min(series) - 1 for series in cpu_times)
-    return (
-        f"Measured on {len(os.sched_getaffinity(0))} cores ({processor}) with Python {platform.python_version()}. "
-        f"The slowest round typically took {spread:.0%} more CPU time than the fastest."
-    )
+    return f"Measured on {machine()}. The slowest round typically took {spread:.0%} more CPU time than the fastest."
 
 
 def engine_tables(engines: Sequence[Engine], rounds: Rounds) -> list[str]:

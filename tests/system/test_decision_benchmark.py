@@ -1,0 +1,36 @@
+"""The benchmarks of decisions and commands still run, and their output fits the page. No figure is judged."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from tests.benchmarks.bench_calls import PAGE
+from tests.benchmarks.calls.engines import ROOT
+
+pytestmark = pytest.mark.slow
+
+
+def run_benchmark(name: str, *options: str) -> list[str]:
+    """Return the paragraphs that a short run prints."""
+    command = [sys.executable, "-m", f"tests.benchmarks.{name}", "--rounds=1", *options]
+    return subprocess.check_output(command, cwd=ROOT, text=True).strip().split("\n\n")
+
+
+def test_benchmark_of_decisions_prints_the_tables_of_the_page_and_delays_the_nodes(tmp_path: Path) -> None:
+    blocks = run_benchmark("bench_decisions", "--seconds=0", "--voters=4", f"--chart={tmp_path}/chart.svg")
+    *_, latencies, cpu_times, rates = blocks
+    assert all(table.partition(" | ")[0] + " | 4 voters" in PAGE.read_text() for table in (latencies, cpu_times, rates))
+    for row in latencies.splitlines()[2:4]:  # The cluster and the floor need three round trips, on any machine.
+        assert float(row.split("|")[-2].replace(",", "")) >= 90
+    assert "Floor" in "".join(ElementTree.parse(tmp_path / "chart.svg").getroot().itertext())
+
+
+def test_benchmarks_against_another_interpreter_print_ratios() -> None:
+    [decisions] = run_benchmark("bench_decisions", "--seconds=0", f"--against={sys.executable}")
+    [commands] = run_benchmark("bench_commands", sys.executable, "--blocks=1")
+    assert decisions.splitlines()[-1].startswith("| Callers: 64 |")
+    assert commands.splitlines()[-1].startswith("| acp audit verify |")
