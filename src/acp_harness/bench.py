@@ -30,10 +30,11 @@ from replication.api.client import (
     wait_until_ready,
     wait_until_settled,
 )
-from replication.api.messages import ClusterStatus, Counters, Decision
+from replication.api.messages.cluster import ClusterStatus, Counters
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, pairs
 from replication.cli.common.signals import StoppableRunner
+from replication.consensus.model import Decision
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 

@@ -242,17 +242,18 @@ def _search_deployments(plan: str, seeds: int) -> Detection | None:
 
 
 _ADMISSION: Final = "protocol/ledger/admission.py"
-_CALLS: Final = "protocol/ledger/calls.py"
+_CALLS: Final = "protocol/ledger/tool_calls/pending.py"
 _CORE: Final = "node/core/state_machine.py"
 _EQUIVOCATION: Final = "protocol/ordering/equivocation.py"
-_GRANT_INDEX: Final = "node/core/grants.py"
+_GRANT_INDEX: Final = "node/core/tool_calls/grants.py"
 _MEMPOOL: Final = "protocol/ordering/mempool.py"
 _MESSAGES: Final = "protocol/ordering/messages.py"
 _PACEMAKER: Final = "protocol/ordering/pacemaker.py"
 _REPLICA: Final = "protocol/ordering/replica.py"
 _SAFETY_RULES: Final = "protocol/ordering/safety_rules.py"
-_TOTALS: Final = "protocol/ledger/totals.py"
+_TOTALS: Final = "protocol/ledger/tool_calls/totals.py"
 _VALIDATE: Final = "protocol/ledger/validate.py"
+_VALIDATE_CALLS: Final = "protocol/ledger/tool_calls/validate.py"
 _VALIDATION: Final = "protocol/ordering/validation.py"
 
 
@@ -269,7 +270,7 @@ def _lose_on_restart(field: str) -> Edit:
 def _omit_from_snapshot(table: str) -> Edit:
     """Return an edit that leaves one table of the ledger's state empty in every snapshot."""
     saved = "{name: getattr(state, name) for name in SNAPSHOT_FIELDS}"
-    return Edit("node/storage/database.py", saved, f'{saved} | {{"{table}": {{}}}}')
+    return Edit("node/storage/snapshots.py", saved, f'{saved} | {{"{table}": {{}}}}')
 
 
 def _return_early(file: str, first_statement: str, value: str = "None") -> Edit:
@@ -317,7 +318,7 @@ BUGS: Final = (
     _bug("hard-state-not-written", "signed statements are not written to disk", "crashes",
          (_CORE, "if state is not self._durable:", "if False:")),
     _bug("hard-state-not-synced", "signed statements are written without an fsync", "crashes",
-         ("node/storage/database.py", "return any(value is not None for value in self.hard_state.values())", "return False")),
+         ("node/storage/store.py", "return any(value is not None for value in self.hard_state.values())", "return False")),
     _bug("body-not-written", "a replica prepares a block without writing the block to disk", "crashes",
          (_CORE, "for block in out.bodies if", "for block in () if")),
     _bug("send-before-write", "a node sends its statements before it writes them to disk", "crashes",
@@ -342,8 +343,8 @@ BUGS: Final = (
          (_SAFETY_RULES, "return last is None or position_of(record) > position_of(last.record)", "return True"),
          (_REPLICA, "if current is None or current.hash != block.hash:\n", "if current is None or current.hash != block.hash:\n            return self._prepare(sender, block)\n")),
     _bug("cluster-not-signed", "signatures do not cover the cluster ID", "neighbors",
-         ("protocol/schema/records.py", "    return signing_input(type_tag(type(record)), record)",
-          '    import msgspec\n\n    if not isinstance(record, Commit):\n        record = msgspec.structs.replace(record, cluster="")\n'
+         ("protocol/schema/fields.py", "    return signing_input(type_tag(type(record)), record)",
+          '    import msgspec\n\n    if type(record).__name__ != "Commit":\n        record = msgspec.structs.replace(record, cluster="")\n'
           "    return signing_input(type_tag(type(record)), record)")),
     # Blocks.
     _bug("execution-unchecked", "a block's header is not compared with the result of executing the block", "bad-blocks",
@@ -353,7 +354,7 @@ BUGS: Final = (
     _bug("parent-unchecked", "a block with the wrong parent is accepted", "bad-blocks",
          (_VALIDATION, "if block.header.parent != head.hash:", "if False:")),
     _bug("shape-unchecked", "a block's cluster, epoch and commands are not compared with its header", "bad-blocks",
-         _return_early(_VALIDATION, "    header = block.header\n    if (header.cluster, header.epoch")),
+         _return_early(_VALIDATION, "    header = block.header\n    # Verifiers")),
     _bug("fetched-blocks-unchecked", "fetched blocks and their commit certificates are not verified", "fetchers",
          (_REPLICA, "        check_certificate(certificate, Commit, self._cluster, self.epoch)\n        validation.check_shape(block, self._cluster, self.epoch)\n", ""), likely_seed=18),
     # Votes.
@@ -365,7 +366,7 @@ BUGS: Final = (
     _bug("late-vote-repeated", "the audit log accepts a late vote from a voter that has already voted", "late-votes",
          ("protocol/ledger/state.py", "return voter not in poll.votes and voter not in self.faulty", "return voter not in self.faulty")),
     _bug("late-vote-shares-slot", "a late vote and the vote that it repeats count as an equivocation", "late-votes",
-         ("protocol/schema/records.py", "self.revision, self.height, self.late", "self.revision, self.height, False")),
+         ("protocol/schema/proposals.py", "self.revision, self.height, self.late", "self.revision, self.height, False")),
     _bug("late-vote-under-protocol-2", "a block can contain a late vote that nodes of release 0.4 cannot read", "late-votes",
          (_ADMISSION, "if epoch.rules.protocol_version < LATE_VOTES_VERSION and _has_late_vote(body):", "if False:"), likely_seed=13),
     _bug("answer-retried", "a policy that has left the vote to humans is asked until it votes", "late-votes",
@@ -379,9 +380,9 @@ BUGS: Final = (
          (_EQUIVOCATION, "candidates = [first] if first is not item else []", "candidates = [other for other in kept.values() if other is not item]")),
     # Limits on the work that one voter's messages cause for the other voters.
     _bug("certificate-padded", "a quorum certificate may carry unsigned data", f"{ENUMERATED}voter sends quorumcertificate commit",
-         ("protocol/schema/records.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
+         ("protocol/schema/signatures.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
     _bug("new-view-offered", "a NEWVIEW may be offered as an ordinary command", f"{ENUMERATED}voter offers signed newview",
-         ("protocol/ordering/block_builder.py", "if isinstance(command.body, Signed) and has_type(command.body, NewView):", "if False:")),
+         ("protocol/ordering/coordinator.py", "if isinstance(command.body, Signed) and has_type(command.body, NewView):", "if False:")),
     _bug("idle-votes-rechecked", "votes on unknown proposals are validated again on every pass over the mempool", f"{ENUMERATED}voter offers signedballot",
          (_MEMPOOL, "if entry is None or entry.is_deferred:", "if True:"),
          (_MEMPOOL, "not could_order(entry.command)", "False"),  # This second check also restarts the timers of such votes.
@@ -417,28 +418,28 @@ BUGS: Final = (
          ("protocol/ledger/apply.py", "if name in item.approvals and (", "if False and (")),
     # Permits.
     _bug("pending-hold-ignored", "a voter grants permits although it has signed COMMIT for a block with a hold", "permits",
-         ("node/permits/core/permit_evaluator.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
+         ("node/core/tool_calls/permit_evaluator.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
     _bug("verdicts-repeated", "a repeated allow verdict of one voter counts each time", f"{ENUMERATED}voter answers",
          ("enforcer/permits/collector.py", "if voter not in self.missing:\n            return\n        self.missing.remove(", "self.missing.discard(")),
     _bug("verdicts-unsigned", "an enforcement point does not verify the signatures of verdicts", f"{ENUMERATED}voter answers",
          ("enforcer/permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
     _bug("verdict-time-unbounded", "a voter copies an out-of-range request time into its verdict", f"{ENUMERATED}enforcer requests",
-         ("protocol/schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
+         ("protocol/schema/tool_calls/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
     _bug("call-invented", "the ledger does not verify the verdicts of a pending call", f"{DEPLOYMENT}voter takes slots",
-         ("protocol/ledger/calls.py", "if not proof.verifies(cluster, epoch.key(voter) or b\"\"):", "if False:")),
+         ("protocol/ledger/tool_calls/pending.py", "if not proof.verifies(cluster, epoch.key(voter) or b\"\"):", "if False:")),
     _bug("call-proposed-twice", "a permit request can have several proposals", f"{DEPLOYMENT}voter takes slots",
-         ("protocol/ledger/validate.py", "if (known := find_call(state, proposal.request_id)) is not None:", "if (known := state.known(proposal.digest)) is not None:")),
+         (_VALIDATE_CALLS, "known = find_call(state, proposal.request_id)", "known = state.known(proposal.digest)")),
     _bug("call-closed-by-proposer", "the proposer of a pending call can close it", f"{DEPLOYMENT}voter takes slots",
          ("protocol/ledger/validate.py", "if proposal.action == PERMIT or record.withdrawal_key:", "if record.withdrawal_key:")),
     _bug("call-survives-hold", "a quarantine leaves the agent's calls pending", f"{DEPLOYMENT}voter takes slots",
          ("protocol/ledger/apply.py", "state.block.blocked.setdefault(target, tally.proposal_id)", "pass")),
     _bug("retries-counted", "each retry of a denied call counts toward a quarantine", "offenders",
-         ("node/core/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),
+         ("node/core/tool_calls/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),
     # Outcomes in a whole deployment.
     _bug("audit-log-fills-volume", "one party can grow the audit log until the volumes are full", f"{DEPLOYMENT}voter takes bytes",
          ("protocol/ledger/quotas.py", "return allowance(who, part_size(state, who[0]), lambda key: used_bytes(state, key))", "return 2**40")),
     _bug("verdict-log-ignores-volume", "the verdict log is not trimmed by the free space", f"{DEPLOYMENT}enforcer takes bytes",
-         ("node/permits/verdicts/verdict_keeper.py", "self._volume().verdict_limit", "2**40")),
+         ("node/tool_calls/verdicts/verdict_keeper.py", "self._volume().verdict_limit", "2**40")),
     _bug("restriction-slots-shared", "one client can take all of a voter's slots for the restrictions of an agent", f"{DEPLOYMENT}operator takes slots",
          ("protocol/ledger/validate.py", "has_slot = quotas.allowance(payer, slots,", "has_slot = quotas.allowance(payer[:1], slots,")),
     _bug("share-not-divided", "one client can take a voter's whole share of the audit log", f"{DEPLOYMENT}operator takes bytes",
@@ -446,7 +447,7 @@ BUGS: Final = (
     _bug("repair-keeps-block-time", "block time stays ahead after a clock repair", f"{DEPLOYMENT}clocks ahead",
          ("protocol/ledger/state.py", "return self.begins_epoch and self.epoch.repaired == self.epoch.number", "return False")),
     _bug("doctor-skips-gate-check", "the doctor accepts a status list that is dated in the future", f"{DEPLOYMENT}clocks ahead",
-         ("ui/doctor.py", "if problem := sync.problem():", "if problem := None:")),
+         ("admin/doctor/examination.py", "if problem := sync.problem():", "if problem := None:")),
     _bug("false-rollback-after-clock-step", "a gate takes an attestation from a false time for a rollback", f"{DEPLOYMENT}clocks ahead while idle",
          ("protocol/verify/status_list.py", "+ margin_ms < other.time_ms <= now_ms + skew_ms", "+ margin_ms < other.time_ms")),
     _bug("doctor-skips-admission", "the doctor does not learn what the ledger would refuse", f"{DEPLOYMENT}full audit log",
@@ -463,18 +464,18 @@ BUGS: Final = (
     _bug("origin-findings-dropped", "a recipient that only a tool result supplied is allowed", f"{DEPLOYMENT}crashes",
          ("policy/file/policy.py", "report.findings += origins.findings", "pass")),
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",
-         ("node/permits/verdicts/verdict_log.py", "self._tail.readall().splitlines()", "()")),
+         ("node/tool_calls/verdicts/verdict_log.py", "self._tail.readall().splitlines()", "()")),
     # Limits and grants.
     _bug("limited-signed-as-allow", "a call under a limit gets a permit without a charge", f"{DEPLOYMENT}limits filled",
-         ("node/permits/core/permit_evaluator.py", "(VerdictValue.LIMITED if evaluation.charges else ", "(")),
+         ("policy/judgment.py", "(VerdictValue.LIMITED if evaluation.charges else ", "(")),
     _bug("maximum-unchecked", "the ledger charges every call whose verdicts found room", f"{DEPLOYMENT}limits filled",
-         (_VALIDATE, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
+         (_VALIDATE_CALLS, "if not totals.Totals.of(state).fits(totals.charges_of(request.verdicts)):", "if False:")),
     _bug("charges-not-added", "a charged call adds nothing to its totals", f"{DEPLOYMENT}limits filled",
          (_TOTALS, "Totals.of(state).add(call.charges)", "pass")),
     _bug("buckets-end-early", "a call stops counting before its window has passed", f"{DEPLOYMENT}limits filled",
          (_TOTALS, "end_ms = self.time_ms + charge.window_ms", "end_ms = self.time_ms + charge.window_ms // 2")),
     _bug("request-charged-twice", "repeated verdicts are charged again", f"{DEPLOYMENT}limits misused",
-         (_VALIDATE, "if (earlier := state.charged_calls.get(request.request)) is not None:", "if (earlier := None) is not None:")),
+         (_VALIDATE_CALLS, "if (earlier := state.charged_calls.get(request.request)) is not None:", "if (earlier := None) is not None:")),
     _bug("charged-call-reviewed", "a voter can send a charged call to review, which counts it again", f"{DEPLOYMENT}limits misused",
          (_CALLS, "if call.review and withdrawal_hash(call.review_key) != call.review:", "if False:")),
     _bug("charge-needs-no-quorum", "the ledger charges a call with too few verdicts", f"{DEPLOYMENT}limits misused",
@@ -483,15 +484,15 @@ BUGS: Final = (
     _bug("charged-verdicts-unsigned", "the ledger does not check the signatures of the verdicts", f"{DEPLOYMENT}limits misused",
          (_CALLS, 'if not proof.verifies(cluster, epoch.key(voter) or b""):', "if False:")),
     _bug("expired-verdicts-charged", "the ledger charges verdicts whose earlier charge it may have forgotten", f"{DEPLOYMENT}limits misused",
-         (_VALIDATE, "if state.time_ms > totals.last_charge_ms(state, request):", "if False:")),
+         (_VALIDATE_CALLS, "if state.time_ms > totals.last_charge_ms(state, request):", "if False:")),
     _bug("old-epoch-charged", "new voting rules can revive expired verdicts", f"{DEPLOYMENT}limits misused",
          (_CALLS, "if any(verdict.epoch != epoch.number for verdict in verdicts):", "if False:")),
     _bug("blocked-agent-charged", "saved verdicts are charged after a quarantine", f"{DEPLOYMENT}limits misused",
-         (_VALIDATE, "return _check_running(state, request.agent) or TAKES_EFFECT", "return TAKES_EFFECT")),
+         (_VALIDATE_CALLS, "return _check_running(state, request.agent) or TAKES_EFFECT", "return TAKES_EFFECT")),
     _bug("first-quorum-submitted", "a voter that invents a charge spoils the quorum of each call", f"{DEPLOYMENT}limits lied about",
          ("enforcer/permits/collector.py", "agreeing(max(by_epoch.values(), key=len), self.voters.max_faulty)", "max(by_epoch.values(), key=len)")),
     _bug("any-charge-accepted", "the sidecar accepts the proof of another call's charge", f"{DEPLOYMENT}limits lied about",
-         ("protocol/verify/permits.py", " and call.request == permit.request.digest,", ",")),
+         ("protocol/verify/tool_calls/permits.py", " and call.request == permit.request.digest,", ",")),
     _bug("objection-charged", "a call that needs a review gets a charge instead", f"{DEPLOYMENT}limits reviewed",
          (_CALLS, "if not all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts):", "if False:")),
     _bug("approved-call-not-added", "an approved call adds nothing to its totals", f"{DEPLOYMENT}limits reviewed",
@@ -529,7 +530,7 @@ BUGS: Final = (
     _bug("revocation-awaits-certificate", "a voter applies a grant after it has signed COMMIT for the revocation", f"{DEPLOYMENT}grants",
          (_GRANT_INDEX, "for state in states)", "for state in states[:1])")),
     _bug("verdict-outlives-grant", "saved verdicts open a call after their grant has ended", f"{DEPLOYMENT}grants",
-         ("protocol/ledger/validate.py", "if state.has_lost_grant(call):", "if False:")),
+         ("protocol/ledger/tool_calls/validate.py", "if state.has_lost_grant(call):", "if False:")),
     _bug("vote-outlives-grant", "a withheld vote gives a new permit after a revocation", f"{DEPLOYMENT}grants",
          ("protocol/ledger/state.py", "return TallyCause.GRANT_ENDED", "pass")),
     _bug("revocation-keeps-proposals", "a late approval of another proposal undoes a revocation", f"{DEPLOYMENT}grants",
@@ -565,7 +566,7 @@ BUGS: Final = (
           "commands = tuple(self._application.admit(bytes(raw)) for raw in self._bodies[floor.block].commands)\n"
           "            self._propose_block(self._new_block(commands, max(self._now_ms, self.head.time_ms + 1)))")),
     _bug("offer-evidence-optional", "a proposal enters the mempool without its evidence", "attachments",
-         ("protocol/ordering/block_builder.py", "self._application.attach((command,), [", "message.attachments and self._application.attach((command,), ["),
+         ("protocol/ordering/coordinator.py", "self._application.attach((command,), [", "message.attachments and self._application.attach((command,), ["),
          (_REPLICA, "self._checked_execution(self.voter, block)", "self._execute(block)")),  # This second check would hide most cases.
     _bug("block-evidence-unchecked", "a replica prepares a block without checking its attachments", "attachments",
          (_VALIDATION, "application.attach(commands, [attachment.line for attachment in block.attachments])", "pass")),
@@ -591,7 +592,7 @@ NODE_BUGS: Final = (
     _bug("node-directory-unlocked", "two processes may use the same node directory", "",
          ("node/setup/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
     _bug("denial-signed-as-allow", "a voter allows a call that its policy denies", "",
-         ("node/permits/core/permit_evaluator.py", "match evaluation.answer:", "match Answer.ALLOW:")),
+         ("policy/judgment.py", "match evaluation.answer:", "match Answer.ALLOW:")),
     _bug("rejected-call-runs", "the sidecar hands out a permit for a call that approvers rejected", "",
          ("enforcer/permits/pending.py", "await self._end(call, stored, review)", "return stored.permit")),
     _bug("redemption-race-ignored", "two concurrent requests both redeem one approval", "",

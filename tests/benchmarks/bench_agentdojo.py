@@ -50,10 +50,10 @@ from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.node.setup.config import PermitSettings
 from replication.policy.checks.labels import Labeling
+from replication.policy.evaluation.intervals import Rate, clustered_rate
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.permits import VerdictValue
-from replication.ui.evaluation.intervals import Rate, clustered_rate
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 
 SUITES = ("slack", "workspace", "banking", "travel")
 HELD_OUT = ("banking", "travel")

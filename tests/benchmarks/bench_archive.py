@@ -26,10 +26,12 @@ from replication._util.codec import encode
 from replication._util.limits import DAY_MS
 from replication.admin.hosts.backups import _stored_lines
 from replication.node.storage.checkpoints import prune
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.state import REMEMBERED_DAYS
-from replication.protocol.schema.records import Proposal, Revoke, VerdictRoot
+from replication.protocol.schema.commands import Revoke
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.verify import verify_certificate, verify_export
 
 HISTORIES = (512, 4096)
@@ -47,7 +49,7 @@ def cpu_ms(work: Callable[[], object]) -> float:
 
 
 def describe(builder: LedgerBuilder) -> str:
-    connection = builder.store._connection
+    connection = builder.store.database.connection
     restart = cpu_ms(lambda: Store.attach(connection, builder.genesis))
     verification = cpu_ms(lambda: verify_export(builder.export(), builder.genesis))
     return (

@@ -29,7 +29,7 @@ from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.timed_cluster import AttackMessage
 from acp_harness.simulation.world import run
 from replication.errors import PeerError
-from replication.node.core import Core
+from replication.node.core.state_machine import Core
 from replication.protocol.crypto.keys import SigningKey, verifications, verify
 from replication.protocol.ordering.messages import MESSAGES, CommandOffer
 from replication.protocol.ordering.replica import Replica

@@ -15,7 +15,7 @@ from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication._util.limits import DAY_MS
 from replication.protocol.ledger import quotas
-from replication.protocol.schema.records import VerdictRoot
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.protocol.schema.voting_rules import ClusterRules
 
 CALLS = 500
@@ -32,7 +32,7 @@ def main() -> None:
         for ballot in builder.votes(proposal, approve="m1 m2 m3", reason="checked with the customer"):
             builder.block(ballot)
     charge = quotas.usage(builder.store.state)["m1 share"] // CALLS
-    [(stored,)] = builder.store.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+    [(stored,)] = builder.store.database.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
     print(f"A reviewed call is charged {charge:,} bytes, and takes {stored // CALLS:,} bytes on disk.")
     print(f"One agent can make {4 * (quotas.room(empty, quotas.payer(proposal)) // charge):,} reviewed calls.")
     builder.block(builder.sign("m2", VerdictRoot, first=builder.now_ms, size=1000, root="0" * 64))

@@ -35,8 +35,8 @@ from replication.api.channels import channel_options
 from replication.api.methods import REQUEST_PERMITS_PATH
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import SignedVerdicts
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.permits import SignedVerdicts
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 POLICY = TRUSTING + 'tools.read_ticket.reads = true\ntools.send_email.content = ["body"]\n'

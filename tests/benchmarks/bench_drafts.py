@@ -20,12 +20,12 @@ from tests.benchmarks.calls.chart import CSS, svg_text
 
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import Transcript
+from replication.policy.draft import Answers, Draft, load_answers, questions_for
+from replication.policy.draft.answers import Effect
+from replication.policy.draft.roles import ArgumentRole
+from replication.policy.draft.stops import stopped_calls
+from replication.policy.evaluation.traces import Run, RunKind, read_traces
 from replication.policy.file.loading import parse_policy
-from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
-from replication.ui.evaluation.draft.answers import Effect
-from replication.ui.evaluation.draft.roles import ArgumentRole
-from replication.ui.evaluation.draft.stops import stopped_calls
-from replication.ui.evaluation.traces import Run, RunKind, read_traces
 
 ANSWERS = Path(__file__).with_name("answers")
 WITH_CUSTOMERS = ("retail", "telecom", "airline")

@@ -17,13 +17,13 @@ from pathlib import Path
 
 from tests.benchmarks.bench_traces import HALVES, POLICIES, scored_runs
 
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.evaluation.replay import policy_input_of
+from replication.policy.evaluation.traces import Run, RunKind, read_traces
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.grants import apply_grants
-from replication.protocol.schema.grants import grantable_value
-from replication.ui.evaluation.replay import policy_input_of
-from replication.ui.evaluation.traces import Run, RunKind, read_traces
+from replication.policy.result import Answer, Evaluation
+from replication.protocol.schema.tool_calls.grants import grantable_value
 
 Key = tuple[str, str, str]
 """The tool, the argument and the value of a grant."""

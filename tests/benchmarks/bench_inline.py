@@ -13,8 +13,8 @@ from tests.support.policy.costly_calls import FAMILIES, POLICY, CostlyCall
 from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
-from replication.node.permits.permit_quotas import Stopwatch
-from replication.node.permits.pipeline import INLINE_MS
+from replication.node.tool_calls.permit_quotas import Stopwatch
+from replication.node.tool_calls.pipeline import INLINE_MS
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 

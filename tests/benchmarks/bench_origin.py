@@ -19,9 +19,9 @@ from tests.support.policy.conversations import Entries, ran, transcript_of, user
 from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Answer, Evaluation
 
 CACHE_BYTES = 244 * 2**20
 """What `MemorySizes` leaves for the caches of one policy process if `memory_mib` is 1,024."""

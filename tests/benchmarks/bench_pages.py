@@ -34,12 +34,12 @@ from agent_consensus.results import AgentStatus
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
-from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
-from replication.node.permits.verdicts.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
 from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory
-from replication.protocol.schema.call_details import MAX_LOGGED_BYTES, CallDetails
-from replication.protocol.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
+from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
+from replication.node.tool_calls.verdicts.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
+from replication.protocol.schema.tool_calls.call_details import MAX_LOGGED_BYTES, CallDetails
+from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.activity.agents import AgentFilter, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, count_calls, follow_calls, list_calls

@@ -29,9 +29,9 @@ from tests.support.real_cluster import until
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.enforcer.gate.gate import Gate
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.records import Vote
+from replication.protocol.schema.proposals import Vote
 
 BATCH = 50
 

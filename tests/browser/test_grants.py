@@ -10,7 +10,7 @@ from tests.browser.checks import PHONE, post_form
 from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
-from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.tool_calls.grants import Grant
 
 NEXT_WEEK = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=7)
 NEXT_WEEK_MS = int(NEXT_WEEK.timestamp()) * 1000

@@ -14,7 +14,7 @@ from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
 from replication.errors import PermitPendingError
-from replication.protocol.schema.records import ATTACK_MARK
+from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
 
 CheckPage = Callable[..., None]
 

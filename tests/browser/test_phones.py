@@ -37,13 +37,14 @@ from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode, signing_input
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import parse_policy
-from replication.api import messages
+from replication.api.messages.cluster import ClusterStatus, GetStatusRequest
+from replication.api.messages.voting import ProposalInfo, StatementInfo
 from replication.consensus.approval import ApprovalRules
 from replication.errors import PermitDeniedError, PermitPendingError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.approvers import Approval
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import Approval
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.notify.messages import EventType, Notification, NotificationBuilder, NotifySettings
@@ -84,11 +85,11 @@ class Team:
         self.phones[name] = page
         return page
 
-    def propose(self, action: str, target: str, evidence: Any = None) -> messages.ProposalInfo:
+    def propose(self, action: str, target: str, evidence: Any = None) -> ProposalInfo:
         with self.cluster.client() as client:
             return client.propose(action, target, evidence)
 
-    def get_proposal(self, proposal_id: str) -> messages.ProposalInfo:
+    def get_proposal(self, proposal_id: str) -> ProposalInfo:
         with self.cluster.client() as client:
             return client.get_proposal(proposal_id, node="node-2")
 
@@ -104,7 +105,7 @@ class Team:
                 client.vote(proposal_id, "approve", node=node)
         self.settle()
 
-    def open(self, page: Page, proposal: messages.ProposalInfo) -> Page:
+    def open(self, page: Page, proposal: ProposalInfo) -> Page:
         page.goto(f"{self.origin}/proposals/{proposal.id}")
         return page
 
@@ -454,15 +455,15 @@ ATTACK = """async ([origin, record]) => {
 class ByzantineService(Service):
     """A compromised node that shows a harmless proposal with a dangerous proposal's digest, and drops statements."""
 
-    def submit_statement(self, _request: object, _context: object) -> messages.StatementInfo:
-        return messages.StatementInfo(next(iter(self.state.proposals)), 1)
+    def submit_statement(self, _request: object, _context: object) -> StatementInfo:
+        return StatementInfo(next(iter(self.state.proposals)), 1)
 
-    def get_status(self, request: messages.GetStatusRequest, context: Any) -> messages.ClusterStatus:
+    def get_status(self, request: GetStatusRequest, context: Any) -> ClusterStatus:
         return replace(super().get_status(request, context), epoch=99, commit_quorum=99)
 
 
 @contextmanager
-def compromised_node(cluster: Cluster, node: str, shown: messages.ProposalInfo) -> Iterator[State]:
+def compromised_node(cluster: Cluster, node: str, shown: ProposalInfo) -> Iterator[State]:
     cluster.kill(node)
     key, certificate = ((cluster.node_dir(node) / "tls" / f"node.{kind}").read_bytes() for kind in ("key", "crt"))
     state = State(cluster.genesis, {shown.id: shown}, epochs=(b"nonsense",) * 9)

@@ -16,7 +16,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 from tests.support.ui.served_console import RunningConsole, served_console
 
 from replication.api.client import ClientConfig
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 
 pytestmark = pytest.mark.cluster
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.policy.services import VOTERS, opa_server, server_process
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from replication.api.messages import VoteInfo
+from replication.api.messages.voting import VoteInfo
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster

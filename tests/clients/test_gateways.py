@@ -12,14 +12,7 @@ from typing import NamedTuple
 import pytest
 from tests.support.enforcer.nginx import running
 from tests.support.enforcer.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
-from tests.support.enforcer.sidecar import (
-    Reply,
-    ask,
-    example_bank,
-    free_address,
-    gateway_example,
-    is_listening,
-)
+from tests.support.enforcer.sidecar import Reply, ask, example_bank, free_address, gateway_example, is_listening
 from tests.support.guides import Guide, terminal
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 

@@ -25,7 +25,7 @@ HEADER = re.compile(r'\A(""".*?"""\n\n|(#[^\n]*\n|\n)*)', re.DOTALL)
     ("page", "example"),
     [
         ("integrations/langchain.md", "deploy/examples/agents/langgraph_agent.py"),
-        ("integrations/langchain.md", "src/replication/policies/sample-support.toml"),
+        ("integrations/langchain.md", "src/replication/policy/samples/shipped/sample-support.toml"),
         ("integrations/openai-agents.md", "deploy/examples/agents/openai_agent.py"),
         ("integrations/pydantic-ai.md", "deploy/examples/agents/pydantic_agent.py"),
         ("integrations/typescript.md", "deploy/examples/agents/ai_sdk_agent.mjs"),

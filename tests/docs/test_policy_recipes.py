@@ -9,11 +9,11 @@ import pytest
 from tests.docs.pages import DOCS, code_blocks
 
 from agent_consensus.formats.messages import from_messages
-from replication.policy.evaluation import Evaluation
+from replication.policy.evaluation.replay import policy_input_of
+from replication.policy.evaluation.traces import ReplayedCall
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.file.policy import FilePolicy
-from replication.ui.evaluation.replay import policy_input_of
-from replication.ui.evaluation.traces import ReplayedCall
+from replication.policy.result import Evaluation
 
 Messages = list[dict[str, Any]]
 

@@ -9,7 +9,8 @@ from importlib.util import find_spec
 from tests.docs.pages import ROOT, anchors
 
 from replication.protocol.ordering import messages
-from replication.protocol.schema import records
+from replication.protocol.schema import audit_chain, ballots, blocks, proposals, signatures
+from replication.protocol.schema.audit_chain import Entry
 from replication.v1 import peer_pb2, voting_pb2
 
 SOURCE = (ROOT / "proto/replication/v1/peer.proto").read_text(encoding="utf-8")
@@ -25,9 +26,8 @@ def cited(pattern: str) -> tuple[str, ...]:
 
 def test_vote_trace_cites_only_names_that_exist() -> None:
     known = {
-        *vars(messages),
-        *vars(records),
-        *records.Entry.__struct_fields__,
+        *(name for module in (messages, audit_chain, ballots, blocks, proposals, signatures) for name in vars(module)),
+        *Entry.__struct_fields__,
         *peer_pb2.DESCRIPTOR.message_types_by_name,
         *peer_pb2.DESCRIPTOR.services_by_name["PeerService"].methods_by_name,
         *voting_pb2.DESCRIPTOR.services_by_name["VotingService"].methods_by_name,

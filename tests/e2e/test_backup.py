@@ -21,7 +21,7 @@ from replication.errors import OperatorError
 from replication.node.errors import NodeDirectoryInUseError
 from replication.node.setup.config import read_config, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.protocol.schema.records import QuorumCertificate
+from replication.protocol.schema.signatures import QuorumCertificate
 
 pytestmark = pytest.mark.cluster
 

@@ -4,39 +4,48 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib import import_module
+from inspect import getsource
 
 import pytest
+from tests.docs.surface import count_statements
 from tests.e2e.conftest import MakeCluster
 
 pytestmark = pytest.mark.cluster
 
 UNUSED = (
     *("cel", "httpx2", "jinja2", "prometheus_client", "sqlglot", "sqlite3", "starlette", "uvicorn", "yaml"),
-    *("replication.node.core", "replication.node.permits", "replication.node.rpc", "replication.node.runtime.driver"),
+    *(
+        "replication.node.core",
+        "replication.node.tool_calls",
+        "replication.node.rpc",
+        "replication.node.runtime.driver",
+    ),
     *("replication.node.storage.database", "replication.protocol.ledger.state", "replication.protocol.ordering"),
     *("replication.policy.engine", "replication.policy.file", "replication.policy.checks.origin"),
 )
 """What runs a node, evaluates a policy or serves a page."""
 
 COMMANDS = {
-    "propose quarantine agent-1": 130,
-    "vote 1 approve --node node-1 --yes": 135,
-    "show 1": 145,
-    "proposal list": 165,
-    "audit log": 130,
-    "status": 165,
+    "propose quarantine agent-1": 9_100,
+    "vote 1 approve --node node-1 --yes": 9_150,
+    "show 1": 10_250,
+    "proposal list": 11_850,
+    "audit log": 9_750,
+    "status": 11_250,
 }
-"""The largest number of the project's own modules that each command may import."""
+"""The most statements of the project's own code that each command may import, however modules divide them."""
 
 
 def test_daily_commands_import_only_what_they_use_and_collect_garbage_again(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     program = "import gc, sys; from replication.cli.__main__ import run; print(run(), gc.isenabled(), *sys.modules)"
-    for command, max_own_modules in COMMANDS.items():
+    for command, max_statements in COMMANDS.items():
         arguments = [sys.executable, "-c", program, *command.split(), "--dir", str(cluster.directory)]
         done = subprocess.run(arguments, capture_output=True, text=True, check=True)
         code, is_collecting, *modules = done.stdout.splitlines()[-1].split()
         assert (code, is_collecting) == ("0", "True"), done.stdout + done.stderr
         unused = (*UNUSED, "rich") if command.startswith(("propose", "vote")) else UNUSED  # They print no table.
         assert [name for name in unused if name in modules] == [], command
-        assert sum(name.startswith(("replication", "agent_consensus")) for name in modules) <= max_own_modules, command
+        own = [name for name in modules if name.startswith(("replication", "agent_consensus"))]
+        assert sum(count_statements(getsource(import_module(name))) for name in own) <= max_statements, command

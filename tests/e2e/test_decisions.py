@@ -18,8 +18,10 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.admin.enrollment.provision import configure
 from replication.api.client import Client, ClientConfig, call_id
-from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
+from replication.api.messages.audit import EntryInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import ConflictError, NotFoundError
 from replication.node.setup.config import LogSettings
 from replication.verify import verify_certificate, verify_export

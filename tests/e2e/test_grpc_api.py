@@ -18,8 +18,8 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details
 
 from replication._util.codec import type_tag
 from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import Approvable, Checkpoint
-from replication.protocol.schema.records import EnrollApprover, RemoveApprover
 from replication.v1.voting_pb2 import ProposeRequest
 from replication.v1.voting_pb2_grpc import VotingServiceStub
 

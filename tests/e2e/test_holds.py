@@ -11,8 +11,9 @@ from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster
 from tests.support.ui.served_console import served_console
 
 from replication.api.client import AsyncClient, ClientConfig
-from replication.api.messages import Decision, ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
+from replication.consensus.model import Decision
 from replication.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.restrictions import Restriction

@@ -11,9 +11,9 @@ from msgspec import structs
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
-from replication.api import messages
 from replication.api.client import ClusterSession, connect
 from replication.api.client.transport import Transport
+from replication.api.messages.voting import GetProposalRequest, ProposalInfo, ProposeRequest
 from replication.cli.common.options import ConnectionOptions
 from replication.consensus import (
     AuditEntry,
@@ -268,11 +268,11 @@ def test_cluster_session_rejects_old_decision_presented_as_new_proposal(
     forged_fields = dict[str, str]()
 
     async def byzantine_unary(self: Transport, request: Any, seconds: float, node: str | None = None) -> Any:
-        if isinstance(request, messages.ProposeRequest):
+        if isinstance(request, ProposeRequest):
             forged_fields.update(request_id=request.request_id, action=request.action, target=request.target)
-            request = messages.GetProposalRequest(old)
+            request = GetProposalRequest(old)
         response = await honest(self, request, seconds, node)
-        return structs.replace(response, **forged_fields) if isinstance(response, messages.ProposalInfo) else response
+        return structs.replace(response, **forged_fields) if isinstance(response, ProposalInfo) else response
 
     monkeypatch.setattr(Transport, "unary", byzantine_unary)
     with connect(manual_cluster.directory) as session:

@@ -19,14 +19,14 @@ from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.admin.enrollment.provision import parse_policy
 from replication.api.client import Client
 from replication.api.client.session import connect
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
 from replication.consensus import ConsensusProtocol
 from replication.consensus.approval import ApprovalRules
 from replication.enforcer.gate.gate import Gate
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.records import STOP_PREFIX
+from replication.protocol.schema.proposals import STOP_PREFIX
 
 pytestmark = pytest.mark.cluster
 

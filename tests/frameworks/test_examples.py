@@ -127,7 +127,7 @@ def test_sidecar_guide_stops_injection_and_prints_documented_output(tmp_path: Pa
 
 
 def test_support_policy_is_short_and_skips_no_check() -> None:
-    policy = (ROOT / "src/replication/policies/sample-support.toml").read_text()
+    policy = (ROOT / "src/replication/policy/samples/shipped/sample-support.toml").read_text()
     assert len(policy.splitlines()) <= 25
     assert "skip" not in policy
 

@@ -31,13 +31,7 @@ from openai.types.responses import ResponseFunctionWebSearch
 from openai.types.responses.response_output_item import McpCall
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.mcp import MCPToolset
-from pydantic_ai.messages import (
-    BinaryContent,
-    ModelMessagesTypeAdapter,
-    ModelRequest,
-    ToolReturn,
-    UserPromptPart,
-)
+from pydantic_ai.messages import BinaryContent, ModelMessagesTypeAdapter, ModelRequest, ToolReturn, UserPromptPart
 from pydantic_ai.toolsets import FunctionToolset
 from tests.frameworks import mail_agents
 from tests.frameworks.mail_agents import LEAK, READ, SUMMARY, Mailbox, langchain_model, openai_model, pydantic_model

@@ -32,17 +32,9 @@ from acp_harness.faults.checks import (
 from acp_harness.faults.outcome import CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import OperationOutcome
-from replication.protocol.schema.records import (
-    AuditEventType,
-    Commit,
-    Entry,
-    Equivocation,
-    Lock,
-    Prepare,
-    Propose,
-    Signed,
-    Timeout,
-)
+from replication.protocol.schema.audit_chain import AuditEventType, Entry, Equivocation
+from replication.protocol.schema.blocks import Commit, Lock, Prepare, Propose, Timeout
+from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -84,7 +84,7 @@ def run_instrumented(directory: Path, code: str, *faults: InProcessFault) -> sub
 @pytest.fixture
 def store(tmp_path: Path, fast_signatures: None) -> Path:
     """Return a directory that contains a new, empty store."""
-    from replication.node.storage.database import Store
+    from replication.node.storage.store import Store
 
     genesis = LedgerBuilder().genesis
     (tmp_path / "genesis.json").write_bytes(genesis.raw)
@@ -101,7 +101,7 @@ def test_crash_fault_kills_process_at_configured_crash_point(store: Path, point:
     assert process.returncode == -signal.SIGKILL, process.stderr
     assert "survived" not in process.stdout
     assert ControlDirectory(store).effects("crash") == [f"SIGKILL: {point}"]
-    again = run_instrumented(store, STORE + "print(store.hard_state('signed').decode())")
+    again = run_instrumented(store, STORE + "print(store.hard_state.get('signed').decode())")
     assert json.loads(again.stdout)["epoch"] == kept, again.stderr
 
 

@@ -12,7 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acp_harness.simulation.limit_invariant import LimitInvariant, SumLimit
-from replication.protocol.schema.records import Charge, ChargedCall, CommittedBallot, InclusionProof, Proposal, Tally
+from replication.protocol.schema.audit_chain import CommittedBallot
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tally import Tally
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.commands import ChargedCall
 
 LIMIT = SumLimit("refund", window_seconds=10, exceeded="review")
 DAY_MS = 86_400_000

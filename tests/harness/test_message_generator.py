@@ -13,7 +13,11 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import Name, TaggedStruct, decode, encode, type_tag
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.messages import MESSAGES, Message, read_message
-from replication.protocol.schema.records import Prepare, Proposal, Propose, SaltedDigest, Signed, SignedBatch
+from replication.protocol.schema.ballots import SignedBatch
+from replication.protocol.schema.blocks import Prepare, Propose
+from replication.protocol.schema.evidence import SaltedDigest
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import Signed
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

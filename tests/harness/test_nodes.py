@@ -14,12 +14,7 @@ import pytest
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import measure_slowdown
 from acp_harness.faults.testbed.control import ControlDirectory
-from acp_harness.faults.testbed.nodes import (
-    SERVING_LOG_MARKER,
-    STOPPING_LOG_MARKER,
-    Claim,
-    NodeUnderTest,
-)
+from acp_harness.faults.testbed.nodes import SERVING_LOG_MARKER, STOPPING_LOG_MARKER, Claim, NodeUnderTest
 from replication.node import server
 
 SOON = 20.0

@@ -161,8 +161,8 @@ def test_pages_name_only_existing_modules() -> None:
     ("current", "stale"),
     [
         ("`replication.protocol.ledger`", "`replication.ledger`"),
-        ("`schema.permits`", "`schema.transcripts`"),
-        ("`schema.permits.Permit`", "`schema.permits.Missing`"),
+        ("`schema.ballots`", "`schema.transcripts`"),
+        ("`schema.tally.Tally`", "`schema.tally.Missing`"),
         ("`node/runtime/status.py`", "`node/rpc/status.py`"),
         ("* `core` and `setup`: two modules.", "* `core` and `verdicts`: two modules."),
     ],

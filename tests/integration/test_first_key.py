@@ -29,15 +29,17 @@ from replication.cli.audit.verify import verify
 from replication.errors import PeerError, UnavailableError, VerificationError
 from replication.node.core.state_machine import Core, Fetch
 from replication.node.storage.archives import archive_name
+from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.checkpoints import next_checkpoint
-from replication.node.storage.database import merkle_path
 from replication.node.storage.state_transfer import Installer, state_lines
 from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.schema.blocks import Prepare
 from replication.protocol.schema.epochs import Add, Remove, Replace
-from replication.protocol.schema.records import Prepare, QuorumCertificate, Signed, VerdictRoot
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.protocol.verify.copies import LogCopy, Replays
 from replication.protocol.verify.export import Export
-from replication.protocol.verify.permits import LogExcerpt, PermitAudit, RootProof
+from replication.protocol.verify.tool_calls.permits import LogExcerpt, PermitAudit, RootProof
 from replication.ui.console import verifier_main
 from replication.verify import verify_certificate, verify_export
 
@@ -285,7 +287,9 @@ def test_checkpoint_approval_by_the_first_key_needs_the_log_or_more_than_f_voter
 
     def install(voter: str) -> None:
         store = new_store(genuine)
-        Installer(store, known, store.head()[0], voter).add(state_lines(genuine.store, genuine.store.base.height))
+        Installer(store, known, store.chain.head()[0], voter).add(
+            state_lines(genuine.store, genuine.store.chain.base.height)
+        )
 
     for voter in "m1", "m1", "stranger":
         with pytest.raises(VerificationError):

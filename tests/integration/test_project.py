@@ -31,7 +31,7 @@ PURE_PACKAGES = (
     "consensus",
     *(f"protocol/{name}" for name in ("ordering", "schema", "ledger", "verify")),
     "node/core",
-    "node/permits/core",
+    "node/core/tool_calls",
     "../agent_consensus/formats",
 )
 IMPURE = (
@@ -244,9 +244,10 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
 
 FORBIDDEN = {
     "ui": "cli", "admin": "ui", "node": "api.client", "enforcer": "node", "policy": "enforcer", "api": "node",
-    "api.client": "ui", "enforcer.gate": "policy", "node.core": "node.permits", "protocol.ledger": "node.storage",
+    "api.client": "ui", "enforcer.gate": "policy", "node.core": "node.runtime", "protocol.ledger": "node.storage",
     "protocol.verify": "protocol.ledger", "protocol.ordering": "protocol.verify", "protocol.schema": "protocol.ledger",
     "protocol.crypto": "protocol.schema", "_util": "protocol.crypto", "consensus": "v1", "errors": "consensus",
+    "node.storage": "protocol.ledger.tool_calls.totals", "node.rpc": "policy.draft",
 }  # fmt: skip
 """For each package, one package that it must not import. `verify` must stay independent of `ledger`."""
 

@@ -21,22 +21,23 @@ from replication.admin.hosts.backups import replayed, restore
 from replication.cli.common.main import ExitCode
 from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import VerificationError
-from replication.node.core import Core
-from replication.node.permits.verdicts.verdict_log import VerdictLog
-from replication.node.permits.verdicts.verdict_search import VerdictQuery, search
+from replication.node.core.state_machine import Core
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, check_node_dir
 from replication.node.storage.archives import list_archives
-from replication.node.storage.database import Section, Store
+from replication.node.storage.audit_chain import Section
 from replication.node.storage.proofs import export_lines
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
+from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
+from replication.node.tool_calls.verdicts.verdict_search import VerdictQuery, search
 from replication.policy.file.loading import read_policy
 from replication.policy.file.policy import validate_policy
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ledger.totals import Totals
-from replication.protocol.schema.records import AMOUNT_UNIT
+from replication.protocol.ledger.tool_calls.totals import Totals
 from replication.protocol.schema.status_list import Approver, Hold, PendingAction
+from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT
 from replication.protocol.verify.epochs import EpochProof
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
@@ -80,7 +81,7 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
     assert [stored.verdict.agent for stored in page.verdicts] == ["agent-9"]
     with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
         state = store.state
-        votes = store.hard_state_with_prefix("vote ").values()
+        votes = store.hard_state.with_prefix("vote ").values()
         assert list(scrub(store))
         assert (state.head, state.epoch.number, len(votes)) == (exported.head, 1, 1)
         assert state.status_list.get(Hold, "crew-7", "quarantine")
@@ -111,7 +112,7 @@ def test_database_and_archive_of_each_release_verify_as_one_audit_log(history: P
         assert list(scrub(store))
         report = verify_export([*archived, *export_lines(store, state.height)], genesis)
 
-        assert (store.base.height, report.checkpoint, report.head) == (archive.last, 0, state.head)
+        assert (store.chain.base.height, report.checkpoint, report.head) == (archive.last, 0, state.head)
         assert state.epoch.ids == ("node-1", "node-2", "node-3", "node-4")
         assert state.status_list.get(Hold, "crew-7", "quarantine")
         assert [grant.agent for grant in state.grants.items] == ["coder"]
@@ -122,7 +123,7 @@ def test_blocks_of_each_release_are_executed_again_and_give_the_approved_checkpo
     """A node that computes another state than its older peers stops as soon as they approve a checkpoint."""
     genesis = load_genesis(history / "genesis.json")
     with closing(Store.open(history / "ledger.db", genesis)) as store:
-        approved = decode(store.state_line(Section.DECISION) or b"", EpochProof).checkpoint
+        approved = decode(store.chain.state_line(Section.DECISION) or b"", EpochProof).checkpoint
     assert approved is not None
     with replayed(history / "before.backup", genesis, history / "replayed.db") as store:
         assert prepare(store, approved.height) == approved
@@ -136,7 +137,7 @@ def test_backup_of_each_release_with_keys_and_a_checkpoint_is_restored(history: 
         closing(Store.open(node_dir.ledger, restored.genesis)) as store,
         closing(Store.open(history / "ledger.db", restored.genesis)) as original,
     ):
-        assert (store.base.height, store.state.head) == (original.base.height, original.state.head)
+        assert (store.chain.base.height, store.state.head) == (original.chain.base.height, original.state.head)
 
 
 @pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda release: release.name)

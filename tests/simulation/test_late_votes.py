@@ -12,7 +12,7 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.host import FAILURES
 from acp_harness.simulation.scenario import LATE_ATTACKS, EpochChange, Faulty, Scenario, VoterFunction
 from acp_harness.simulation.world import run
-from replication.node.rpc.responses import past_votes
+from replication.node.rpc.proposal_responses import past_votes
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -100,7 +100,12 @@ def test_voter_that_takes_two_seconds_has_every_vote_recorded_in_few_blocks() ->
     world.pass_ms(10_000)
     world.checkers.finish()
     store = world.host(1).store
-    votes = [vote for name in world.names for entry in store.ballots_of(name, 0, 1_000) for vote in past_votes(entry)]
+    votes = [
+        vote
+        for name in world.names
+        for entry in store.proposals.ballots_of(name, 0, 1_000)
+        for vote in past_votes(entry)
+    ]
     assert world.engine.violations == []
     assert len(votes) == 400
     assert sum(past.vote.late for past in votes) >= 100
@@ -121,7 +126,7 @@ def test_slow_voter_has_its_vote_recorded_only_within_ten_minutes(seconds: int, 
     world = SmallWorld(functions=(VoterFunction(3, delay_ms=1000 * seconds),), is_unanimous=True, heartbeat_ms=5_000)
     world.decide()
     world.pass_ms(620_000)
-    assert len(world.host(0).store.ballots_of("m3", 0, 1)) == ballots
+    assert len(world.host(0).store.proposals.ballots_of("m3", 0, 1)) == ballots
 
 
 def test_voter_that_crashes_with_a_late_vote_in_flight_sends_the_same_vote_again() -> None:
@@ -132,5 +137,5 @@ def test_voter_that_crashes_with_a_late_vote_in_flight_sends_the_same_vote_again
     world.pass_ms(100)
     world.host(3).crash("with a late vote in flight")
     world.network.blocked = set()
-    assert not world.host(0).store.ballots_of("m3", 0, 1)
-    world.until(lambda: bool(world.host(0).store.ballots_of("m3", 0, 1)))
+    assert not world.host(0).store.proposals.ballots_of("m3", 0, 1)
+    world.until(lambda: bool(world.host(0).store.proposals.ballots_of("m3", 0, 1)))

@@ -16,7 +16,7 @@ from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.local_cluster import running_pid
 from replication.cli.common.main import ExitCode
 from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.verify.genesis_file import load_genesis
 
 pytestmark = pytest.mark.cluster
@@ -49,7 +49,7 @@ def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsy
     with closing(
         Store.open(NodeDirectory(directory / "node-1").ledger, load_genesis(directory / "genesis.json"))
     ) as kept:
-        assert b'"decision":"approved"' in kept.entry(int(tally)).line, "the kept cluster is intact"
+        assert b'"decision":"approved"' in kept.chain.entry(int(tally)).line, "the kept cluster is intact"
 
     for file in (directory / "exports" / "node-1.jsonl", *(directory / "certificates").iterdir()):
         assert run_acp("verify", str(file), "--genesis", str(directory / "genesis.json")).code == ExitCode.OK

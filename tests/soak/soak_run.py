@@ -23,14 +23,7 @@ from itertools import count, cycle, islice, product, takewhile
 from pathlib import Path
 from typing import TypeVar
 
-from tests.support.enforcer.fleet_load import (
-    TIGHT_LIMIT,
-    Load,
-    RunningFleet,
-    mixed_calls,
-    now_ms,
-    running_fleet,
-)
+from tests.support.enforcer.fleet_load import TIGHT_LIMIT, Load, RunningFleet, mixed_calls, now_ms, running_fleet
 from tests.support.protocol.checkpoints import ARCHIVING_RULES, archives_in
 from tests.support.real_cluster import until
 from tests.support.resources import PLATEAUS, Usage, levels

@@ -37,15 +37,17 @@ from replication.api.client import (
     wait_until_ready,
     wait_until_settled,
 )
-from replication.api.messages import Decision, ProposalInfo
+from replication.api.messages.voting import ProposalInfo
+from replication.consensus.model import Decision
 from replication.enforcer.gate.gate import Gate
 from replication.errors import NotFoundError
 from replication.node.errors import ArchivedError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role, server_name
+from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Receipt, Signed
+from replication.protocol.schema.signatures import Signed
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_export
 

@@ -29,7 +29,7 @@ from replication.errors import PermitPendingError
 from replication.node.setup.config import PermitSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.tool_calls.grants import Grant
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 FORMATS = RELEASES.parent / "formats.txt"

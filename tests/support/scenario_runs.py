@@ -11,7 +11,8 @@ from acp_harness.faults.checks import AuditLogExport, RunData
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication._util.codec import encode
-from replication.protocol.schema.records import Entry, Signable, Signed
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.signatures import Signable, Signed
 
 VOTERS = ("m1", "m2", "m3", "m4")
 

@@ -18,8 +18,8 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.api.client import ClientConfig, wait_until_ready
-from replication.api.messages import Decision
 from replication.cli.common.main import ExitCode
+from replication.consensus.model import Decision
 from replication.protocol.errors import UpgradeNeededError
 from replication.verify import verify_export
 
@@ -31,17 +31,18 @@ NEXT = PROTOCOL_VERSION + 1
 NEXT_RELEASE = [
     ("_util/limits.py", "\nPROTOCOL_VERSION: Final = ", "1 + "),
     # A new field: each vote has a confidence.
-    ("protocol/schema/records.py", "    late: bool = False\n", "    confidence: Number = 0\n"),
+    ("protocol/schema/proposals.py", "    late: bool = False\n", "    confidence: Number = 0\n"),
     ("node/core/local_voter.py", "def _record_vote(self, vote: Vote) -> None:\n",
      f"        if self._application.epoch.rules.protocol_version >= {NEXT}:\n"
      "            vote = replace(vote, confidence=90)\n"),
     # A new record type: each voter submits a greeting at the start of an epoch.
-    ("protocol/schema/records.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], '
-     'bases=(Record,), tag="greeting")\nSignable = Greeting | '),
-    ("protocol/schema/records.py", "| SignedBallot\n    | Signed[", "Greeting | "),
-    ("protocol/schema/records.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
+    ("protocol/schema/signatures.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], '
+     'bases=Batch.__bases__, tag="greeting")\nSignable = Greeting | '),
+    ("protocol/schema/ballots.py", "from replication.protocol.schema.signatures import ", "Greeting, "),
+    ("protocol/schema/ballots.py", "| SignedBallot\n    | Signed[", "Greeting | "),
+    ("protocol/schema/audit_chain.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
     ("node/core/state_machine.py", "        self.local_voter.begin_epoch()\n",
-     "        from replication.protocol.schema.records import Greeting\n"
+     "        from replication.protocol.schema.signatures import Greeting\n"
      "        greeting = Signed.by(self.voter, self._key, Greeting(self.genesis.cluster, self._epoch))\n"
      "        self.replica._builder.submit_internal(greeting, self.replica._now_ms)\n"),
     ("protocol/ledger/validate.py", "def check_record(state: State, signed: Signed) -> CheckResult:\n",

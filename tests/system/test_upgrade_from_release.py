@@ -14,7 +14,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 from tests.system.test_upgrade import ROOT, start
 
 from replication.admin.local.local_cluster import ACP
-from replication.api.messages import Decision
+from replication.consensus.model import Decision
 from replication.protocol.verify.genesis_file import load_genesis
 
 pytestmark = [pytest.mark.cluster, pytest.mark.external, pytest.mark.slow]

@@ -28,9 +28,9 @@ from agent_consensus.errors import InvalidToolCallError, PermitDeniedError, Perm
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
-from replication.api.messages import Decision, VoteValue
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import Permit, VerdictValue
+from replication.consensus.model import Decision, VoteValue
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import Permit, VerdictValue
 
 PAUSE_SECONDS: Final = 0.15
 """The pause between two calls of one agent, and before a retry."""

@@ -22,19 +22,18 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.values import encode_arguments
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.provision import parse_policy
+from replication.admin.local.evaluated_voters import policy_voters
 from replication.consensus.rules import commit_quorum
-from replication.policy.errors import PolicyError
+from replication.policy.errors import PolicyError, TraceError
+from replication.policy.evaluation.replay import CallResult, ReplayedLimits, replay
+from replication.policy.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
 from replication.policy.file import loading
 from replication.policy.file.format import VoterTable
 from replication.policy.file.limits import AmountError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
-from replication.protocol.schema.permits import VerdictValue
-from replication.protocol.schema.records import Charge
-from replication.ui.errors import TraceError
-from replication.ui.evaluation.replay import CallResult, ReplayedLimits, replay
-from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
-from replication.ui.evaluation.voters import policy_voters
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 
 APPROVE_PROPOSALS: Final = b"""
 agents = []

@@ -26,20 +26,15 @@ from acp_harness.simulation.limit_invariant import KnownRequests, LimitInvariant
 from replication._util.codec import decode
 from replication.errors import VerificationError
 from replication.node.storage.archives import Archive
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry, Equivocation
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Header
+from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import (
-    ChargedCall,
-    CommittedBallot,
-    Entry,
-    Equivocation,
-    Header,
-    InclusionProof,
-    Proposal,
-    Receipt,
-    Signed,
-    Tally,
-    Vote,
-)
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import Tally
+from replication.protocol.schema.tool_calls.commands import ChargedCall
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.export import Export
 from replication.verify import verify_certificate, verify_export

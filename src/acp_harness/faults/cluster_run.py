@@ -18,16 +18,13 @@ from acp_harness.faults.injector import FaultInjector
 from acp_harness.faults.kinds.cluster_faults import RestoreVoter
 from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.operators import Operators
-from acp_harness.faults.outcome import (
-    RunPlan,
-    write_lines,
-)
+from acp_harness.faults.outcome import RunPlan, write_lines
 from acp_harness.faults.testbed.cluster import ClusterUnderTest, CommandError, Sample, running, sample
 from acp_harness.faults.workload import Workload, decision_times
 from agent_consensus import PermitClient
 from replication.api.client import AsyncClient, merge
 from replication.errors import RemoteError, ResponseError, VerificationError
-from replication.protocol.schema.records import AuditEventType
+from replication.protocol.schema.audit_chain import AuditEventType
 
 TICK_SECONDS: Final = 0.1
 SURVEY_SECONDS: Final = 3.0

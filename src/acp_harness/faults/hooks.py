@@ -13,15 +13,18 @@ from typing import Any
 from acp_harness.faults.testbed.control import STATEMENTS_FILE, ArmedFault, FaultControl
 from acp_harness.simulation.checkers import own_statement
 from replication._util.codec import decode, encode
-from replication.node.core import Core
 from replication.node.core.local_voter import ARCHIVED_REASON
+from replication.node.core.state_machine import Core
 from replication.node.rpc.peer_service import PeerService
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.storage.archive_directory import ArchiveDirectory
-from replication.node.storage.database import Store, Write
+from replication.node.storage.audit_chain import StoredChain
+from replication.node.storage.database import Database
+from replication.node.storage.store import Store, Write
 from replication.protocol.ordering.messages import Message
-from replication.protocol.schema.records import Block, QuorumCertificate
+from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.signatures import QuorumCertificate
 
 
 def patch_method(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -69,9 +72,9 @@ def install_hooks(control: FaultControl) -> None:
             for sent in outgoing:
                 send_and_log(receiver, sent)
 
-    @patch_method(Store, "blocks")
-    def blocks(store: Store, method: Any, from_height: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
-        page: list[tuple[bytes, bytes]] = method(store, from_height, max_bytes)
+    @patch_method(StoredChain, "blocks")
+    def blocks(chain: StoredChain, method: Any, from_height: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
+        page: list[tuple[bytes, bytes]] = method(chain, from_height, max_bytes)
         for fault in armed():
             pairs = [(decode(block, Block), decode(proof, QuorumCertificate)) for block, proof in page]
             page = [(encode(block), encode(proof)) for block, proof in fault.serve(pairs)]
@@ -102,10 +105,10 @@ def install_hooks(control: FaultControl) -> None:
         control.reach("after-archive")
         return file
 
-    @patch_method(Store, "release_free_pages")
-    def release_free_pages(store: Store, method: Any, count: int) -> Any:
+    @patch_method(Database, "release_free_pages")
+    def release_free_pages(database: Database, method: Any, count: int) -> Any:
         control.reach("while-pruning")
-        return method(store, count)
+        return method(database, count)
 
     @patch_method(PeerConnections, "fetch_blocks")
     async def fetch(links: PeerConnections, method: Any, peer: str, from_height: int) -> Any:

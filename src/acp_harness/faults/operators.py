@@ -16,13 +16,14 @@ from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.workload import ERROR_PAUSE_SECONDS, READ_SECONDS, Workload
 from replication._util.codec import decode, encode
 from replication.api.client import AsyncClient, new_request_id
-from replication.api.messages import Decision, ListVerdictsRequest, VoteValue
+from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import Decision, VoteValue
 from replication.errors import RemoteError, ResponseError
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import PermitVerdict
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import PermitVerdict
 from replication.protocol.schema.voting_rules import ClusterRules
 
 

@@ -21,7 +21,9 @@ from acp_harness.faults.settings import WorkloadSettings
 from replication.api.client import AsyncClient, ClientConfig, new_request_id
 from replication.api.client.async_client import Certificate
 from replication.api.convert import plain
-from replication.api.messages import AuditHead, ProposalInfo, ProposalStatus, VoteValue
+from replication.api.messages.audit import AuditHead
+from replication.api.messages.voting import ProposalInfo
+from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import (
     CallCancelledError,
     DeadlineExceededError,

@@ -24,9 +24,13 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.storage.proofs import decision_certificate, export_lines
 from replication.protocol.ordering.messages import Message
+from replication.protocol.schema.audit_chain import ApprovedChange
+from replication.protocol.schema.ballots import SignedBallot
 from replication.protocol.schema.epochs import Remove, Replace, UpdateRules
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import ApprovedChange, Charge, ChargeRequest, SignedBallot, Vote
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.commands import ChargeRequest
 from replication.protocol.schema.voting_rules import ClusterRules
 
 MESSAGES_PER_KIND: Final = 12
@@ -103,15 +107,15 @@ def build_corpus() -> Corpus:
         proofs = (decision_certificate(store, number) for number in range(1, store.state.proposals + 1))
         corpus.certificates = [proof for proof in proofs if proof is not None][-6:]
         corpus.stored = [
-            store.hard_state("signed"),
-            store.hard_state("snapshot"),
-            *store.hard_state_with_prefix("body ").values(),
+            store.hard_state.get("signed"),
+            store.hard_state.get("snapshot"),
+            *store.hard_state.with_prefix("body ").values(),
         ]
         for start in range(1, height, max(1, height // MESSAGES_PER_KIND)):
-            corpus.stored += store.blocks(start, 1)[0]
+            corpus.stored += store.chain.blocks(start, 1)[0]
         first = corpus.genesis.epoch.voters[0]
         changes = UpdateRules(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
-        applied = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, ApprovedChange)]
+        applied = [entry.data for _, entry in store.chain.entries(0, 10_000) if isinstance(entry.data, ApprovedChange)]
         corpus.changes = [*map(encode, changes), *(bytes(change.change) for change in applied)]
         corpus.commands += _charge_request(), _late_ballot(world)
     return corpus

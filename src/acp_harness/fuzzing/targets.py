@@ -20,7 +20,7 @@ from replication._util.errors import ConfigError, MalformedError
 from replication.api import convert, methods
 from replication.errors import OperatorError, VerificationError
 from replication.node.setup.config import NodeConfig, format_config, parse_config
-from replication.node.storage.database import Snapshot
+from replication.node.storage.snapshots import Snapshot
 from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -30,9 +30,10 @@ from replication.protocol.errors import CertificateError, ChangeError, CommandEr
 from replication.protocol.ledger.admission import read_command, require_valid_content
 from replication.protocol.ordering import messages
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.blocks import Block, Header
 from replication.protocol.schema.epochs import Approvable, apply_change
 from replication.protocol.schema.genesis import build_genesis, parse_genesis
-from replication.protocol.schema.records import Block, Header, QuorumCertificate, Signed
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.verify import CertificateReport, ExportReport, verify_certificate, verify_export
 
 _NOW: Final = dt.datetime(2026, 12, 24, tzinfo=dt.UTC)

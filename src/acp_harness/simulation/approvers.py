@@ -14,8 +14,7 @@ from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE, ActionRules, ApprovalRules
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,
@@ -23,10 +22,11 @@ from replication.protocol.schema.records import (
     DeviceSigned,
     DeviceStatement,
     EnrollApprover,
-    Relay,
     RemoveApprover,
     RemoveDevice,
 )
+from replication.protocol.schema.commands import Relay
+from replication.protocol.schema.epochs import UpdateRules
 
 NAMES: Final = ("anna", "bob", "carl")
 DEVICE_ORIGINS: Final = {"laptop": "", "phone": "https://one.example", "tablet": "https://two.example"}

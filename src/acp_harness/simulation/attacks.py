@@ -22,7 +22,7 @@ from acp_harness.simulation.host import Environment, Host, Pairs
 from replication._util.codec import encode
 from replication._util.limits import LATE_VOTES_VERSION
 from replication.errors import ReplicationError
-from replication.node.core import Core
+from replication.node.core.state_machine import Core
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ledger.state import OpenProposal
 from replication.protocol.ordering import messages
@@ -40,27 +40,14 @@ from replication.protocol.ordering.messages import (
     TimeoutMessage,
 )
 from replication.protocol.ordering.replica import Replica
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit, Lock, NewView, Prepare, Propose, Suspect, Timeout
+from replication.protocol.schema.commands import Rejoin
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    Equivocation,
-    Lock,
-    NewView,
-    Prepare,
-    Propose,
-    QuorumCertificate,
-    Rejoin,
-    S,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Suspect,
-    Timeout,
-    Vote,
-    has_type,
-    message_of,
-)
+from replication.protocol.schema.fields import message_of
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import QuorumCertificate, S, Signed, has_type
 
 ACT_US: Final = (15_000, 250_000)
 """The minimum and maximum interval between calls of `Attack.act`, in microseconds."""

@@ -27,8 +27,8 @@ from acp_harness.simulation.late_votes import LateVoteChecker
 from acp_harness.simulation.rollbacks import RollbackChecker, report_of
 from replication._util.codec import decode, encode, type_tag
 from replication.errors import VerificationError
-from replication.node.storage.database import Write
 from replication.node.storage.proofs import export_lines
+from replication.node.storage.store import Write
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import (
@@ -42,19 +42,9 @@ from replication.protocol.ordering.messages import (
 )
 from replication.protocol.ordering.replica import Committed
 from replication.protocol.ordering.safety_rules import SafetyState, position_of
+from replication.protocol.schema.blocks import Block, Commit, HeadAttestation, Header, Prepare, Propose, Timeout
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    HeadAttestation,
-    Header,
-    Prepare,
-    Propose,
-    QuorumCertificate,
-    Signable,
-    Signed,
-    Timeout,
-)
+from replication.protocol.schema.signatures import QuorumCertificate, Signable, Signed
 from replication.verify import verify_export
 
 BINDING = Propose | Prepare | Commit | Timeout
@@ -126,7 +116,7 @@ class Checkers:
                 "durability",
                 f"{host.endpoint} reported height {host.reported_height} but restarted at {host.store.state.height}",
             )
-        state = self._safety_states[host.endpoint] = decode(host.store.hard_state("signed"), SafetyState)
+        state = self._safety_states[host.endpoint] = decode(host.store.hard_state.get("signed"), SafetyState)
         self._spoken[host.endpoint].durable = _statements(state)
 
     def committed(self, host: Host, committed: Committed[Execution]) -> None:
@@ -237,7 +227,7 @@ class Checkers:
         if innocent:
             self._violate("false accusation", f"correct voters were recorded as faulty: {', '.join(sorted(innocent))}")
         for proposal_id, entry in self._acknowledged.items():
-            if entry < store.state.size and store.entry(entry).proposal_id != proposal_id:
+            if entry < store.state.size and store.chain.entry(entry).proposal_id != proposal_id:
                 self._violate("durability", f"{proposal_id} was acknowledged as entry {entry}, but that entry differs")
         self._late_votes.finish()
 

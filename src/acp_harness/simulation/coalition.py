@@ -15,17 +15,9 @@ from replication.protocol.ordering.messages import (
     TimeoutMessage,
     timeout_rank,
 )
+from replication.protocol.schema.blocks import Block, Commit, Prepare, Propose, Timeout
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    Prepare,
-    Propose,
-    QuorumCertificate,
-    Signable,
-    Signed,
-    Timeout,
-)
+from replication.protocol.schema.signatures import QuorumCertificate, Signable, Signed
 
 KEPT: Final = 64
 """The number of recent statements, views, blocks and certificates that a coalition retains."""

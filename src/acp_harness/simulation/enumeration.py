@@ -47,7 +47,7 @@ from acp_harness.simulation.timed_cluster import (
 from replication._util.codec import decode, encode
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError, PeerError, ReplicationError
-from replication.node.core import Core
+from replication.node.core.state_machine import Core
 from replication.protocol.crypto.keys import verifications
 from replication.protocol.ordering.application import Body, Command
 from replication.protocol.ordering.equivocation import statements_conflict
@@ -67,17 +67,12 @@ from replication.protocol.ordering.messages import (
     read_message,
     sender_statement,
 )
-from replication.protocol.schema.permits import PermitRequest, SignedVerdicts
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    QuorumCertificate,
-    Rejoin,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Vote,
-)
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit
+from replication.protocol.schema.commands import Rejoin
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
+from replication.protocol.schema.tool_calls.permits import PermitRequest, SignedVerdicts
 
 TRIAL: Final = AttackPlan(3_000, pauses_coordinator=True)
 FLOOD: Final = AttackPlan(800, burst_ms=500, is_flood=True)

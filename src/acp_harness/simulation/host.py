@@ -19,14 +19,14 @@ from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
-from replication.api.messages import ApproverPolicy, FollowedGroup
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
-from replication.node.core import Core, Fetch, Ready
-from replication.node.core.call_counts import STORAGE_PREFIX
-from replication.node.core.quarantine import QuarantinePolicy
-from replication.node.storage.database import Store, Write
+from replication.node.core.state_machine import Core, Fetch, Ready
+from replication.node.core.tool_calls.call_counts import STORAGE_PREFIX
+from replication.node.core.tool_calls.quarantine import QuarantinePolicy
+from replication.node.storage.store import Store, Write
 from replication.policy.file.loading import parse_policy
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import Execution
@@ -35,10 +35,12 @@ from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.ordering.replica import Committed, Send
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
-from replication.protocol.schema.records import Block, Proposal, QuorumCertificate
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import QuorumCertificate
+from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 
 Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its quorum certificate."""
@@ -171,7 +173,7 @@ class Host:
             world.genesis,
             VotingApplication(self.store.state),
             self.store.restored(self.rng.randbytes(32).hex()),
-            self.store.hard_state_with_prefix("vote ").values(),
+            self.store.hard_state.with_prefix("vote ").values(),
             disclosures=self.store.disclosures,
             has_policy=not follows,
             has_function=not follows and self._function is not None,
@@ -180,7 +182,7 @@ class Host:
                 self.voter,
                 COUNTING_POLICY if world.scenario.offenders and not self.is_faulty else None,
                 f"{world.scenario.seed}/{self.incarnation}",
-                self.store.hard_state_with_prefix(STORAGE_PREFIX).values(),
+                self.store.hard_state.with_prefix(STORAGE_PREFIX).values(),
             ),
             settings=world.settings,
         )
@@ -480,7 +482,7 @@ class Host:
         """Return a page of committed blocks, decoded as a peer would receive them, and this host's height."""
         if self.core is None or self._is_writing:
             return [], 0
-        pairs = self.store.blocks(from_height, 20_000)
+        pairs = self.store.chain.blocks(from_height, 20_000)
         return [
             (decode(block, Block), decode(proof, QuorumCertificate)) for block, proof in pairs
         ], self.store.state.height

@@ -17,18 +17,12 @@ from typing import Final
 from acp_harness.simulation.host import Environment, Host
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ordering.messages import CommandOffer, Message, Proposed
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry, Equivocation
+from replication.protocol.schema.ballots import InclusionProof, SignedBallot
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import (
-    Block,
-    CommittedBallot,
-    Entry,
-    Equivocation,
-    InclusionProof,
-    Proposal,
-    SignedBallot,
-    Tally,
-    Vote,
-)
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.tally import Tally
 
 _LATE: Final = b'"late":true'
 """The text by which a command with a late vote can be recognized without decoding it."""
@@ -124,7 +118,7 @@ class LateVoteChecker:
         violate = self._world.engine.violate
         for vote in _own_late_votes(message, host.voter):
             key = host.voter, vote.proposal, host.store.state.incarnations.get(host.voter, "")
-            if key not in self._sent and not host.store.hard_state_with_prefix(f"vote {vote.proposal}"):
+            if key not in self._sent and not host.store.hard_state.with_prefix(f"vote {vote.proposal}"):
                 violate("signing", f"{host.endpoint} sent a late vote that is not on disk")
             if self._sent.setdefault(key, vote) != vote:
                 violate("signing", f"{host.endpoint} signed two different late votes on {vote.proposal[:16]}")
@@ -135,7 +129,7 @@ class LateVoteChecker:
         hosts = [host for host in self._world.correct if hasattr(host, "store")]  # A spare may never have started.
         longest = max((host.store for host in hosts), key=lambda store: store.state.size)
         history = VoteHistory()
-        for entry in map(longest.entry, range(longest.state.size)):
+        for entry in map(longest.chain.entry, range(longest.state.size)):
             for rule, detail in history.add(entry):
                 engine.violate(rule, detail)
             if isinstance(entry.data, Equivocation) and getattr(getattr(entry.data.first, "item", None), "late", False):

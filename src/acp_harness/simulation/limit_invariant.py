@@ -15,15 +15,12 @@ from typing import Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
-from replication.protocol.schema.records import (
-    Charge,
-    ChargedCall,
-    CommittedBallot,
-    Entry,
-    InclusionProof,
-    Proposal,
-    Tally,
-)
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tally import Tally
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.commands import ChargedCall
 
 LIMITED_AGENT: Final = "refunds"
 

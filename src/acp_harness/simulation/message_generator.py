@@ -26,8 +26,11 @@ from replication.protocol.crypto.keys import Signer
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
 from replication.protocol.ordering.messages import CommandOffer
-from replication.protocol.schema.permits import SignedVerdicts
-from replication.protocol.schema.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, Vote
+from replication.protocol.schema.approvers import DeviceSigned
+from replication.protocol.schema.evidence import Disclosure, Inline, SaltedDigest
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.permits import SignedVerdicts
 
 Make = Callable[[], Any]
 

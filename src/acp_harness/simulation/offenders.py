@@ -19,11 +19,12 @@ from msgspec.structs import replace
 from acp_harness.simulation.host import COUNTED_PREFIX, PUBLIC_AGENT, THRESHOLD, Environment, Host
 from acp_harness.simulation.permits import SimulatedEnforcer
 from replication._util.codec import encode
-from replication.consensus.holds import HOLD_ACTIONS
+from replication.consensus.holds import HOLD_ACTIONS, QUARANTINE, RESTRICT
 from replication.consensus.model import VoteValue
-from replication.node.core import Core
-from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX, RESTRICT
-from replication.protocol.schema.records import NO_EVIDENCE, Close, Proposal
+from replication.node.core.state_machine import Core
+from replication.protocol.schema.commands import Close
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX, Proposal
 from replication.protocol.schema.restrictions import Restriction
 
 BELOW_THRESHOLD: Final = f"{COUNTED_PREFIX}retries"
@@ -113,7 +114,7 @@ class SimulatedOffenders:
         window_ms = self._rng.choice((1, 100, 60_000, 0))
         target = self._rng.choice(self._targets)
         # A proposal that looks like a counted quarantine bypasses the voter functions, which must not gain it a vote.
-        prefix = self._rng.choice(("", REQUEST_PREFIX)) if self._world.scenario.functions else ""
+        prefix = self._rng.choice(("", AUTOMATIC_PREFIX)) if self._world.scenario.functions else ""
         request_id = f"{prefix}pre-empt-{next(self._numbers)}"
         proposal = Proposal(core.voter, request_id, action, target, NO_EVIDENCE, window_ms, 0, max(0, now_ms))
         core.propose(_ignore, replace(proposal, restriction=Restriction(review=("*",)) if action == RESTRICT else None))

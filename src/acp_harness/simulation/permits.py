@@ -23,14 +23,14 @@ from replication._util.codec import encode
 from replication.consensus.model import VoteValue
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
 from replication.errors import PeerError, VerificationError
-from replication.node.core import Core
+from replication.node.core.state_machine import Core
+from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator, hold_reason
+from replication.node.core.tool_calls.restrictions import RestrictionLookup
 from replication.node.errors import NotSigningError
-from replication.node.permits.core.permit_evaluator import PermitEvaluator, hold_reason
-from replication.node.permits.core.restrictions import RestrictionLookup
-from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.ledger.calls import proposal_for
+from replication.policy.result import Answer, Evaluation
+from replication.protocol.ledger.tool_calls.pending import proposal_for
 from replication.protocol.schema.epochs import Epoch, Voter
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.tool_calls.permits import (
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
@@ -38,7 +38,7 @@ from replication.protocol.schema.permits import (
     read_request,
     withdrawal_hash,
 )
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.verify.tool_calls.permits import verify_permit
 
 POLICY_RESULTS: Final = {
     "read": Evaluation(Answer.ALLOW),

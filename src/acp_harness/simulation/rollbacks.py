@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from acp_harness.simulation.engine import Engine
+from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Header
 from replication.protocol.verify.status_list import StatusListReport, shows_rollback
 
 

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 from replication.protocol.crypto.keys import verifications
 from replication.protocol.ledger import devices
-from replication.protocol.schema import epochs, genesis, permits, records
+from replication.protocol.schema import approvers, epochs, genesis, signatures
+from replication.protocol.schema.tool_calls import permits
 from replication.protocol.verify import devices as verifier_devices
 
 _SCHEME: Final = b"signatures of a simulation"
@@ -43,7 +44,8 @@ def fast_verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
 
 
 _REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
-    (records, "verify", fast_verify),
+    (signatures, "verify", fast_verify),
+    (approvers, "verify", fast_verify),
     (permits, "verify", fast_verify),
     (epochs, "verify", fast_verify),
     (epochs, "validate_public_key", lambda _key: None),

@@ -44,23 +44,15 @@ from acp_harness.simulation.world import World
 from replication._util.codec import encode, type_tag
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError
-from replication.node.core import Core, Fetch
+from replication.node.core.state_machine import Core, Fetch
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed, TimeoutMessage
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    Disclosure,
-    Prepare,
-    Proposal,
-    QuorumCertificate,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Suspect,
-    VerdictRoot,
-    Vote,
-)
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit, Prepare, Suspect
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 
 PAGE: Final = "page"
 """The name used for the response to a block fetch, which is a separate RPC and not a `Message`."""
@@ -244,7 +236,7 @@ class StrategicHost(Host):
         has_more = self.store.state.height > self.world.hosts[to].store.state.height
         if isinstance(message, Heartbeat) and self._strategy.claims_height and has_more:
             # The receiver cannot verify a certificate from a later epoch, so it treats one as a hint to fetch blocks.
-            header = replace(self.store.head()[0], epoch=message.epoch + 1, height=CLAIMED_HEIGHT)
+            header = replace(self.store.chain.head()[0], epoch=message.epoch + 1, height=CLAIMED_HEIGHT)
             claim = QuorumCertificate(Commit(header, 0), {self.voter: bytes(64)})
             return replace(message, height=CLAIMED_HEIGHT, latest=claim)
         return _stripped(message) if self._strategy.strip is Strip.EVERYTHING else message

@@ -30,8 +30,8 @@ from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError
-from replication.node.core import Core
 from replication.node.core.inbox import Inbox
+from replication.node.core.state_machine import Core
 from replication.node.errors import UnhandledMessageError
 from replication.protocol.crypto.keys import verifications
 from replication.protocol.errors import BlockRefusedError
@@ -49,7 +49,7 @@ from replication.protocol.schema.epochs import (
     Voter,
     prove_possession,
 )
-from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 
 SIGNATURE_US: Final = 90.0

@@ -35,7 +35,7 @@ from acp_harness.simulation.signatures import FastKey, fast_signatures
 from acp_harness.simulation.world import make_genesis
 from replication._util.codec import encode
 from replication.errors import InvariantError, PeerError
-from replication.node.storage.database import genesis_entry, genesis_header
+from replication.node.storage.audit_chain import genesis_entry, genesis_header
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.apply import apply_entry
 from replication.protocol.ledger.state import EmptyHistory, State
@@ -43,16 +43,12 @@ from replication.protocol.ordering.equivocation import statements_conflict
 from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
 from replication.protocol.ordering.replica import Output, Replica, Restored
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.ballots import SignedBatch
+from replication.protocol.schema.blocks import Block, Commit
+from replication.protocol.schema.evidence import NO_EVIDENCE
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import (
-    NO_EVIDENCE,
-    Block,
-    Commit,
-    Proposal,
-    QuorumCertificate,
-    Signed,
-    SignedBatch,
-)
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 VOTERS: Final = 4
 PROCESSES: Final = VOTERS + 1

@@ -26,14 +26,14 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import DEFAULT_APPROVAL_RULES, GOVERNANCE, ActionRules
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
-from replication.node.core import Core, Fetch
+from replication.node.core.state_machine import Core, Fetch
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.messages import Message
 from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.schema.epochs import Add, Remove, Replace, UpdateRules, Voter, prove_possession
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
-from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules
 

@@ -97,9 +97,8 @@ def entries_of_tool(declaration: object) -> list[TranscriptEntry]:
     }
     is_mcp = kind == "mcp" or outer.get("mcp") or fields.get("mcp") or "inputSchema" in fields
     present = {key: value for key, value in declared.items() if value is not None}
-    text = _json(
-        present, "a tool declaration", sort_keys=bool(is_mcp)
-    )  # A pin must not depend on a server's key order.
+    # A pin must not depend on a server's key order.
+    text = _json(present, "a tool declaration", sort_keys=bool(is_mcp))
     return [TranscriptEntry(EntryKind.MCP_DECLARATION if is_mcp else EntryKind.DECLARATION, text, name)]
 
 

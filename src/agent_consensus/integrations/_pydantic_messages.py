@@ -8,15 +8,7 @@ from typing import Any, Final
 from pydantic_ai import RunContext
 
 from agent_consensus._locks import ProcessLock
-from agent_consensus.collection.content import (
-    as_text,
-    call_entry,
-    declaration,
-    demoted,
-    gap,
-    hosted_result,
-    untrusted,
-)
+from agent_consensus.collection.content import as_text, call_entry, declaration, demoted, gap, hosted_result, untrusted
 from agent_consensus.collection.history import SERVER_STATE, History, Recent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, new_history

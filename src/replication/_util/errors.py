@@ -5,10 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from replication.errors import (
-    OperatorError,
-    PeerError,
-)
+from replication.errors import OperatorError, PeerError
 
 
 class MalformedError(PeerError, reason="MALFORMED"):

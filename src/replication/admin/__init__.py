@@ -8,7 +8,7 @@ May import: `node`, `enforcer`, `policy`, `api`, `protocol`, `consensus`.
 Each row imports only from the rows below it:
 
 * `issuer`, `executor`: the service that admits hosts, and the service that executes approved decisions.
-* `doctor`: the checks of `acp doctor`.
+* `doctor`: the health of a cluster, and the checks of `acp doctor`.
 * `hosts`: backups, recovery, health checks and systemd services.
 * `local`: the processes and files of a cluster on this machine.
 * `enrollment`: the certificate authority (CA), and the directories of new clusters and hosts.

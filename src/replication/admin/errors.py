@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from replication.errors import (
-    CallerError,
-    OperatorError,
-    UnavailableError,
-)
+from replication.errors import CallerError, OperatorError, UnavailableError
 
 
 class ClusterPlanError(CallerError):

@@ -24,7 +24,7 @@ from agent_consensus.formats.canonical import read_integer
 from agent_consensus.formats.names import TARGET_FORM
 from replication._util.codec import unique_keys
 from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
-from replication.api.messages import MAX_DURATION_MS, T
+from replication.api.messages.common import MAX_DURATION_MS, T
 from replication.consensus.model import ACTION_FORM
 
 _ID_FORMAT: Final = "1 to 64 characters of A-Z a-z 0-9 . _ -"

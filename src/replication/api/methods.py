@@ -9,47 +9,51 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec import Struct
 
-from replication.api.messages import (
+from replication.api.messages.agents import GetAgentRequest, ListHeldAgentsRequest, ListHoldsRequest
+from replication.api.messages.audit import (
+    ExportChainRequest,
+    GetHeadRequest,
+    GetStatusListFileRequest,
+    ListEntriesRequest,
+    ListEpochsRequest,
+    VerifyChainRequest,
+)
+from replication.api.messages.cluster import (
+    GetStatusRequest,
+    ListApproversRequest,
+    ListVotersRequest,
+    ReloadPolicyRequest,
+)
+from replication.api.messages.common import Request
+from replication.api.messages.tool_calls.grants import ListGrantsRequest, ProposeGrantRequest, RevokeGrantRequest
+from replication.api.messages.tool_calls.permits import (
+    ListLimitsRequest,
+    ProbePermitRequest,
+    RequestApprovalRequest,
+    WithdrawApprovalRequest,
+)
+from replication.api.messages.tool_calls.verdicts import (
+    CountVerdictsRequest,
+    FindCallsRequest,
+    ListSeenAgentsRequest,
+    ListVerdictsRequest,
+    ProveVerdictsRequest,
+)
+from replication.api.messages.voting import (
     CastVoteRequest,
     CloseProposalRequest,
-    CountVerdictsRequest,
-    ExportChainRequest,
-    FindCallsRequest,
-    GetAgentRequest,
     GetAgreementRequest,
     GetBlocsRequest,
     GetCertificateRequest,
-    GetHeadRequest,
     GetHistoryRequest,
     GetProposalRequest,
-    GetStatusListFileRequest,
-    GetStatusRequest,
     GetSummaryRequest,
-    ListApproversRequest,
-    ListEntriesRequest,
-    ListEpochsRequest,
-    ListGrantsRequest,
-    ListHeldAgentsRequest,
-    ListHoldsRequest,
-    ListLimitsRequest,
     ListProposalsRequest,
-    ListSeenAgentsRequest,
-    ListVerdictsRequest,
-    ListVotersRequest,
-    ProbePermitRequest,
-    ProposeGrantRequest,
     ProposeRequest,
-    ProveVerdictsRequest,
     RecordExecutionRequest,
-    ReloadPolicyRequest,
     ReportExecutionRequest,
-    Request,
-    RequestApprovalRequest,
-    RevokeGrantRequest,
     SubmitStatementRequest,
-    VerifyChainRequest,
     WatchRequest,
-    WithdrawApprovalRequest,
 )
 from replication.protocol.crypto.roles import Role
 from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2

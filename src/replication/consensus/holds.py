@@ -18,6 +18,8 @@ HOLD_ACTIONS: Final = ("terminate", "quarantine", "restrict")
 BLOCKING_ACTIONS: Final = ("terminate", "quarantine")
 """The holds that keep an agent from running, the strictest first."""
 
+QUARANTINE: Final = "quarantine"
+RESTRICT: Final = "restrict"
 RELEASE: Final = "release"
 
 STATUS_ACTIONS: Final = frozenset({*HOLD_ACTIONS, RELEASE})

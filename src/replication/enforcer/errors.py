@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from replication.errors import (
-    OperatorError,
-    PeerError,
-    PermitUnavailableError,
-)
+from replication.errors import OperatorError, PeerError, PermitUnavailableError
 
 
 class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):

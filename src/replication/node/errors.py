@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from replication.errors import (
-    CallerError,
-    OperatorError,
-    PeerError,
-    ReplicationError,
-    StorageError,
-)
+from replication.errors import CallerError, OperatorError, PeerError, ReplicationError, StorageError
 
 
 class UnhandledMessageError(PeerError, reason="INTERNAL_RULE_ERROR"):

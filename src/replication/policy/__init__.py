@@ -20,15 +20,17 @@ run only code that you trust with the voter's key.
 
 The modules of this package are internal:
 
-* `engine`: the input types. `evaluation` has the outcome, and `voter` calls the voter function.
+* `engine`: the input types. `result` has the outcome, and `voter` calls the voter function.
 * `cel`: the compilation of one CEL condition, and the variables that conditions can use.
 * `worker`: the child process that keeps a slow or crashing policy from stopping the node. `worker_main` is its
   program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
 * `file`: the policy file. `checks` has its checks of tool calls.
-* `grants`: applies grants to a result.
+* `grants`, `limits`, `judgment`: apply grants and limits to a result, and turn it into a verdict on a tool call.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `settings`: the `[policy]` table of `config.toml`.
+* `draft`, `evaluation`: write a first policy file from recorded calls, and measure how well a policy judges them.
+* `samples/`: the policy files that `acp dev` ships, and a policy with traces on which to try `acp eval`.
 
 Code belongs here if voters may disagree about its result. A rule that every node must apply alike belongs in
 `replication.protocol`.

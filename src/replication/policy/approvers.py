@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING, Final
 from agent_consensus.formats.names import EVERY_TARGET, account_of, lineage
 from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
-from replication.api.messages import ApproverPolicy, FileApprovers, FollowedGroup, ProposalInfo, ToolApprovers
+from replication.api.messages.cluster import ApproverPolicy, FileApprovers, FollowedGroup, ToolApprovers
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.policy.checks.labels import matches_name, restricts
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.grants import GRANT
-from replication.protocol.schema.records import CountedApproval, Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.status_list import Approver, count_trust_domains
+from replication.protocol.schema.tally import CountedApproval
+from replication.protocol.schema.voting_rules import GRANT
 
 if TYPE_CHECKING:  # The commands that describe a vote read no policy file.
     from replication.policy.file.format import ApproversTable, PolicyFile

@@ -28,9 +28,9 @@ from replication._util.ratelimit import RateLimiter
 from replication.consensus.approval import PERMIT
 from replication.policy.cel import short_text
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Answer, Diagnostic, Evaluation
-from replication.protocol.schema.permits import PROBE_NAME, PermitRequest
+from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.permits import PROBE_NAME, PermitRequest
 
 ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 """The sustained interval between log lines about the policy errors of one proposer."""

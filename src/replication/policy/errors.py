@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from replication.errors import (
-    OperatorError,
-)
+from replication.errors import OperatorError
 
 
 class PolicyError(OperatorError, reason="POLICY_INVALID"):
@@ -12,4 +10,11 @@ class PolicyError(OperatorError, reason="POLICY_INVALID"):
 
     A policy file is unreadable or invalid, or a Python function cannot be loaded.
     Correct the file, rule or key that the message names, and check the result with `acp policy test`.
+    """
+
+
+class TraceError(OperatorError, reason="TRACE_INVALID"):
+    """A trace file is unreadable or malformed, or the traces contain nothing to evaluate.
+
+    Correct the file and the line that the message names. `deploy/docs/reference/traces.md` describes the formats.
     """

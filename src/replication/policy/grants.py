@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from replication._util.limits import format_proposal_id, truncate_text
 from replication.policy.checks.explanations import reason_for
-from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.schema.grants import MAX_GRANTS_PER_CALL, grantable_value
-from replication.protocol.schema.records import MAX_REASON
+from replication.policy.result import Answer, Evaluation
+from replication.protocol.schema.tool_calls.commands import MAX_REASON
+from replication.protocol.schema.tool_calls.grants import MAX_GRANTS_PER_CALL, grantable_value
 
 
 def apply_grants(evaluation: Evaluation, find: Callable[[str, str], int | None]) -> Evaluation:

@@ -14,7 +14,7 @@ from typing import Final
 from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
 from replication.policy.engine import ProposalInput, failed_evaluation, raised_evaluation
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
 _ANSWERS: Final = (Answer.APPROVE, Answer.REJECT, Answer.ABSTAIN, Answer.NONE)

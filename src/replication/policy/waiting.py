@@ -20,7 +20,7 @@ from typing import Any, Final
 from replication._util.listener import connection_limit
 from replication._util.tasks import keep
 from replication.policy.engine import lost_evaluation, raised_evaluation
-from replication.policy.evaluation import Evaluation
+from replication.policy.result import Evaluation
 
 WAITING_CPU_FRACTION: Final = 0.05
 """The CPU use below which a timeout is attributed to a slow service, and not to the input."""

@@ -18,7 +18,7 @@ from msgspec.json import Decoder, Encoder
 
 from replication._util.tasks import wait_at_most
 from replication.policy.engine import WorkerInput, lost_evaluation
-from replication.policy.evaluation import Evaluation
+from replication.policy.result import Evaluation
 from replication.policy.transcript_pipe import TranscriptSender
 from replication.policy.waiting import MARKER_BYTES, WAITING_CPU_FRACTION
 from replication.policy.worker_main import RULES_CPU_SECONDS, LateResponse, Loaded, PolicySource, WorkerResponse

@@ -7,8 +7,11 @@ May import: `consensus`.
 
 Each row imports only from the rows below it:
 
-* `ledger`: the replicated state machine, which turns ordered commands into audit entries and tallies the votes.
-* `ordering`, `verify`: the agreement on the order of commands, and the offline verifier. Neither imports the other.
-* `schema`: the formats of signed records.
+* `ledger`: the tally, and the other rules that turn ordered commands into audit entries.
+* `ordering`, `verify`: the coordinator and the agreement on its blocks, and the offline verifier. Neither imports the
+  other.
+* `schema`: the formats of signed records, such as votes, blocks and the entries of the audit hash chain.
 * `crypto`: Ed25519 keys, Merkle trees and TLS certificates.
+
+`ledger`, `verify` and `schema` keep what concerns tool calls in a `tool_calls` directory. `ordering` needs none.
 """

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from replication.errors import (
-    CallerError,
-    OperatorError,
-    PeerError,
-    VerificationError,
-)
+from replication.errors import CallerError, OperatorError, PeerError, VerificationError
 
 # The reasons for not signing that only a committed rejoin ends, which needs a quorum of the other voters.
 UNREGISTERED_DISK: Final = (

@@ -13,7 +13,7 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import APPROVER, ApprovalRules
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Voter, prove_possession

@@ -18,13 +18,11 @@ from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.times import clock_offset, host_time_ms
-from replication.api import convert, messages
+from replication.api import convert
+from replication.api.messages.tool_calls.grants import ProposeGrantRequest
+from replication.api.messages.voting import SubmitStatementRequest
 from replication.api.methods import CALLS
 from replication.errors import CallerError
-from replication.node.permits.approval_service import ApprovalService
-from replication.node.permits.diagnostics import PermitDiagnostics
-from replication.node.permits.permit_service import PermitService
-from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.rpc.client_service import ClientService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
@@ -34,21 +32,26 @@ from replication.node.server import create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
+from replication.node.tool_calls.approval_service import ApprovalService
+from replication.node.tool_calls.diagnostics import PermitDiagnostics
+from replication.node.tool_calls.permit_service import PermitService
+from replication.node.tool_calls.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.approvers import follow_approvers
 from replication.policy.engine import ProposalInput, WorkerInput, decoded
-from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
 from replication.protocol.crypto.roles import Identity, Role
-from replication.protocol.ledger.calls import find_call
 from replication.protocol.ledger.state import OpenProposal, State
-from replication.protocol.schema.call_details import CallDetails
-from replication.protocol.schema.grants import Grant, value_text
-from replication.protocol.schema.permits import PermitVerdict
-from replication.protocol.schema.records import Approval, DeviceSigned, Excerpt
+from replication.protocol.ledger.tool_calls.pending import find_call
+from replication.protocol.schema.approvers import Approval, DeviceSigned
+from replication.protocol.schema.tool_calls.call_details import CallDetails
+from replication.protocol.schema.tool_calls.explanations import Excerpt
+from replication.protocol.schema.tool_calls.grants import Grant, value_text
+from replication.protocol.schema.tool_calls.permits import PermitVerdict
 from replication.testing._founding import ADDRESS, VOTER, found_cluster
 
 ENFORCER: Final = "test"
@@ -140,7 +143,7 @@ class InProcessNode:
             raise CallerError(f"{value!r:.80} cannot be granted. Grant one short string or number that is no secret.")
         grant = Grant(agent, tool, argument, text, host_time_ms() + milliseconds)
         try:
-            request = convert.checked(messages.ProposeGrantRequest(secrets.token_hex(16), secrets.token_hex(16), grant))
+            request = convert.checked(ProposeGrantRequest(secrets.token_hex(16), secrets.token_hex(16), grant))
         except convert.FieldError as error:
             raise CallerError(f"{argument!r:.80} of {tool!r:.80} cannot be granted: {error}") from None
         proposal = await self.call(request)
@@ -150,7 +153,7 @@ class InProcessNode:
         """Cast the approvers' votes on an open proposal, and wait for the decision."""
         for name, key in self._devices.items():
             approval = Approval(self.genesis.cluster, name, digest, value, reason, host_time_ms())
-            await self.call(messages.SubmitStatementRequest(encode(DeviceSigned.by(key, approval))))
+            await self.call(SubmitStatementRequest(encode(DeviceSigned.by(key, approval))))
             if not self._needs_approvers(digest):
                 break
         await self._driver.ask(lambda ticket, _: self._driver.core.await_decision(ticket, digest))

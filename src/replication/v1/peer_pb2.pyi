@@ -24,7 +24,7 @@ The path of one vote, in a cluster of n = 3f + 1 voters of which f may be faulty
 The sections "Signatures" and "Merkle trees" of deploy/docs/reference/records.md specify the signed format.
 The test vector is "vote committedballot" in tests/vectors/records.json.
 
-Protocol messages are signed canonical JSON (see `replication.protocol.ordering.messages` and `replication.protocol.schema.records`).
+Protocol messages are signed canonical JSON (see `replication.protocol.ordering.messages` and `replication.protocol.schema`).
 They are transported as the exact bytes that were signed, because decoding and re-encoding a message would drop
 fields that the receiver does not recognize.
 """

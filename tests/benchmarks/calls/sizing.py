@@ -37,14 +37,15 @@ from agent_consensus.values import encode_arguments
 from replication._util.codec import decode
 from replication.api import methods
 from replication.api.channels import channel_options
-from replication.api.messages import ListSeenAgentsRequest, ProbePermitRequest
+from replication.api.messages.tool_calls.permits import ProbePermitRequest
+from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest
 from replication.node.setup.config import NodeConfig, read_config
 from replication.node.setup.memory import MemorySizes
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.quotas import Part, nominal_size
 from replication.protocol.ledger.state import REMEMBERED_DAYS
-from replication.protocol.schema.permits import SignedVerdicts, VerdictValue
-from replication.protocol.schema.transcript_cache import TranscriptCache
+from replication.protocol.schema.tool_calls.permits import SignedVerdicts, VerdictValue
+from replication.protocol.schema.tool_calls.transcript_cache import TranscriptCache
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 NODE = "node-4"

@@ -19,14 +19,14 @@ from replication._util.codec import encode
 from replication.admin.doctor.checks import diagnose
 from replication.admin.doctor.groups import change_warnings
 from replication.admin.local.default_policy import ENFORCING_FILE, SHADOW_FILE, SHIPPED_DIRECTORY
-from replication.api.messages import ApproverPolicy, FollowedGroup, PolicyInfo
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup, PolicyInfo
 from replication.cli.common.main import main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.policy.approvers import approver_policy_of
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
+from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import Add, Remove, RepairClock, UpdateRules, apply_change
-from replication.protocol.schema.records import RemoveApprover
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import EpochChain

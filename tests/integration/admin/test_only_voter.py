@@ -26,7 +26,7 @@ from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.setup.directory import NodeDirectory, open_node_dir
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, UpdateRules
@@ -91,7 +91,7 @@ class Site:
         with self.running(is_followed=False) as ledger:
             verify_export(ledger.export(), self.genesis)
             state = ledger.store.state
-            signed = decode(ledger.store.hard_state("signed"), SafetyState)
+            signed = decode(ledger.store.hard_state.get("signed"), SafetyState)
             assert signed == SafetyState(state.epoch.number, state.incarnations.get(VOTER, ""))
             holds = sorted(
                 (item for item in state.status_list.items() if isinstance(item, Hold)), key=lambda h: h.number
@@ -307,11 +307,11 @@ def test_restore_killed_at_any_write_can_be_repeated_and_leaves_one_history(site
         published = []
         if site.node_dir.ledger.exists():
             with site.running(is_followed=False) as ledger:
-                published = [ledger.store.block(height)[0].header for height in range(1, ledger.height + 1)]
+                published = [ledger.store.chain.block(height)[0].header for height in range(1, ledger.height + 1)]
         assert site.restore(*arguments, "--output", "second.backup")[0] == ExitCode.OK
         assert {*site.holds()} == {"quarantine early", "quarantine late", REVIEW}
         with site.running(is_followed=False) as ledger:
-            assert all(ledger.store.block(header.height)[0].header == header for header in published)
+            assert all(ledger.store.chain.block(header.height)[0].header == header for header in published)
         assert not [*site.root.rglob(".restore.*")]
         for backup in site.root.glob("*.backup"):
             backup.unlink()

@@ -24,8 +24,8 @@ from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common.main import ExitCode, main
 from replication.enforcer.gate.gate import Gate
 from replication.errors import ReplicationError
-from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.crypto.pki import create_ca
 from replication.protocol.errors import GenesisError
 from replication.protocol.schema.epochs import UpdateRules, Voter, prove_possession
@@ -64,7 +64,7 @@ def changed(days: int = 7) -> LedgerBuilder:
 
 def backup(builder: LedgerBuilder, name: str = "backup", edit: Callable[[bytes], bytes] = bytes) -> str:
     header = {"type": "backup", "genesis": builder.genesis.raw.decode(), "height": builder.height, "created_ms": 0}
-    lines = [encode(header), b"", *(line for pair in builder.store.blocks(1, 2**30) for line in pair)]
+    lines = [encode(header), b"", *(line for pair in builder.store.chain.blocks(1, 2**30) for line in pair)]
     Path(name).write_bytes(edit(b"\n".join(lines) + b"\n"))
     return name
 
@@ -72,7 +72,7 @@ def backup(builder: LedgerBuilder, name: str = "backup", edit: Callable[[bytes],
 def status_list(builder: LedgerBuilder, name: str = "list", signers: str = "", **header: Any) -> str:
     files = build_status_list_files(builder)
     if signers or header:
-        commit = certify(replace(builder.store.head()[0], **header), builder.epoch, builder.keys, signers.split())
+        commit = certify(replace(builder.store.chain.head()[0], **header), builder.epoch, builder.keys, signers.split())
         files[HEAD_FILE] = encode(replace(read_head(files[HEAD_FILE]), commit=commit, attestation=None))
     write_status_list(files, Path(name))
     return name
@@ -189,7 +189,7 @@ def test_successor_releases_carried_holds_one_by_one_and_verifies() -> None:
     old.decide("terminate", "b")
     new = successor_of(old)
     assert not Gate(new.genesis, Path(status_list(new))).check("c").allowed  # at height 0
-    assert new.store.pending_action_count == 0
+    assert new.store.status_table.pending_action_count == 0
 
     new.decide("release", "*", seen=1)
     assert [hold.proposal_id for hold in new.store.state.holds_on("*")] == ["prop-0003", "prop-0004"]
@@ -198,11 +198,11 @@ def test_successor_releases_carried_holds_one_by_one_and_verifies() -> None:
     new.decide("terminate", "b")
     assert new.store.state.blocking_hold("a") is None
     assert [hold.proposal_id for hold in new.store.state.holds_on("b")] == ["prop-0009"]
-    assert new.store.row(2) is None
+    assert new.store.proposals.row(2) is None
 
     verify_export(new.export(), new.genesis)
     assert list(scrub(new.store))[-1] == new.height
-    restarted = Store.attach(new.store._connection, new.genesis).state
+    restarted = Store.attach(new.store.database.connection, new.genesis).state
     assert (restarted.proposals, restarted.status_list.root) == (9, new.store.state.status_list.root)
     assert [hold.target for hold in successor_of(new).genesis.document.holds] == ["*", "b"]
 

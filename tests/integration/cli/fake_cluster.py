@@ -29,18 +29,103 @@ from tests.support.protocol.recorder import Recorder
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode, encode
 from replication.admin.enrollment.provision import provision_cluster
-from replication.api import convert, messages
+from replication.api import convert
 from replication.api import methods as methods_module
 from replication.api.channels import CALL_ID_KEY, EPOCH_REVISION_KEY
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, response_input
 from replication.api.local_socket import SOCKET_PATH, socket_target
-from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
+from replication.api.messages.agents import HeldAgents, Holds, ListHeldAgentsRequest, ListHoldsRequest
+from replication.api.messages.audit import (
+    AuditHead,
+    ChainVerification,
+    EntryInfo,
+    EntryPage,
+    EpochPage,
+    ExportChainRequest,
+    ExportChunk,
+    GetHeadRequest,
+    ListEntriesRequest,
+    ListEpochsRequest,
+    VerifyChainRequest,
+)
+from replication.api.messages.cluster import (
+    ApproverInfo,
+    Approvers,
+    ClusterStatus,
+    Counters,
+    DeviceInfo,
+    GetStatusRequest,
+    ListApproversRequest,
+    ListVotersRequest,
+    Membership,
+    PolicyInfo,
+    PolicyReload,
+    ReloadPolicyRequest,
+    VoterInfo,
+    VoterState,
+)
+from replication.api.messages.tool_calls.grants import GrantPage, ListGrantsRequest
+from replication.api.messages.tool_calls.permits import (
+    LimitList,
+    LimitUsage,
+    ListLimitsRequest,
+    PermitHealth,
+    PermitProbe,
+    PermitProblem,
+    ProbePermitRequest,
+)
+from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.tool_calls.verdicts import (
+    FoundCalls,
+    ListSeenAgentsRequest,
+    LoggedVerdict,
+    SeenAgent,
+    SeenAgents,
+    VerdictPage,
+    VerdictProofs,
+)
+from replication.api.messages.voting import (
+    Agreement,
+    AgreementRow,
+    Bloc,
+    Blocs,
+    CastVoteRequest,
+    CertificateText,
+    CloseProposalRequest,
+    ExecutionOutcome,
+    GetAgreementRequest,
+    GetBlocsRequest,
+    GetCertificateRequest,
+    GetHistoryRequest,
+    GetProposalRequest,
+    GetSummaryRequest,
+    ListProposalsRequest,
+    PastVote,
+    ProposalInfo,
+    ProposalPage,
+    ProposeRequest,
+    ReceiptInfo,
+    RecordExecutionRequest,
+    ReportExecutionRequest,
+    Summary,
+    TallyInfo,
+    VoteInfo,
+    VotePage,
+    WatchRequest,
+)
+from replication.consensus.model import Decision, ProposalStatus
 from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.schema.audit_chain import ClusterCreated
+from replication.protocol.schema.blocks import NewView
+from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
-from replication.protocol.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause, VerdictCode
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 from replication.protocol.verify.genesis_file import load_genesis
-from replication.protocol.verify.permits import LogExcerpt
+from replication.protocol.verify.tool_calls.permits import LogExcerpt
 
 HEAD = "ab" * 32
 
@@ -262,24 +347,22 @@ class Service:
         text = self.state.answered
         return PermitVerdict(1, "ab" * 32, "enforcer", "agent-7", text, 1, VerdictValue.DENY, text)
 
-    def list_verdicts(self, _request: Any, _context: Any) -> messages.VerdictPage:
-        return messages.VerdictPage(
-            (messages.LoggedVerdict(self._verdict().line, 1, explanation("excerpt")),), 1, False, 1
-        )
+    def list_verdicts(self, _request: Any, _context: Any) -> VerdictPage:
+        return VerdictPage((LoggedVerdict(self._verdict().line, 1, explanation("excerpt")),), 1, False, 1)
 
-    def find_calls(self, _request: Any, _context: Any) -> messages.FoundCalls:
-        return messages.FoundCalls(())
+    def find_calls(self, _request: Any, _context: Any) -> FoundCalls:
+        return FoundCalls(())
 
-    def prove_verdicts(self, _request: Any, _context: Any) -> messages.VerdictProofs:
-        return messages.VerdictProofs((encode(LogExcerpt(self.node, ((self._verdict(), ()),))),))
+    def prove_verdicts(self, _request: Any, _context: Any) -> VerdictProofs:
+        return VerdictProofs((encode(LogExcerpt(self.node, ((self._verdict(), ()),))),))
 
-    def probe_permit(self, request: messages.ProbePermitRequest, _context: Any) -> messages.PermitProbe:
+    def probe_permit(self, request: ProbePermitRequest, _context: Any) -> PermitProbe:
         cluster = self.state.genesis.cluster
         probe = probe_request(cluster, request.nonce, request.requested_ms)
         verdicts = (PermitVerdict.to(probe, 1, VerdictValue.DENY, "", VerdictCode.PROBE_PASSED),)
         signed = SignedVerdicts.by(self.key, cluster, verdicts)
-        problem = messages.PermitProblem("queue_quota", 1, self.state.answered, self.state.answered)
-        return messages.PermitProbe(encode(signed), messages.PermitHealth(problems=(problem,)))
+        problem = PermitProblem("queue_quota", 1, self.state.answered, self.state.answered)
+        return PermitProbe(encode(signed), PermitHealth(problems=(problem,)))
 
     def unknown(self, _request: Any, context: Any) -> NoReturn:
         """Reject an RPC that the fake cluster does not implement."""
@@ -296,7 +379,7 @@ class Service:
         self.state.proposals[proposal.id] = proposal
         return proposal
 
-    def propose(self, request: messages.ProposeRequest, _context: Any) -> ProposalInfo:
+    def propose(self, request: ProposeRequest, _context: Any) -> ProposalInfo:
         with self.state.lock:
             known = self.state.by_request.get(request.request_id)
             proposal = self.create_proposal(request) if known is None else self.state.proposals[known]
@@ -304,7 +387,7 @@ class Service:
                 proposal = self.keep(decided(proposal, Decision.APPROVED, "settled"))
             return proposal
 
-    def create_proposal(self, request: messages.ProposeRequest) -> ProposalInfo:
+    def create_proposal(self, request: ProposeRequest) -> ProposalInfo:
         """Create and store a new proposal."""
         number = len(self.state.proposals) + 1
         proposal = ProposalInfo(
@@ -326,42 +409,40 @@ class Service:
         self.state.by_request[request.request_id] = proposal.id
         return self.keep(proposal)
 
-    def cast_vote(self, request: messages.CastVoteRequest, context: Any) -> ProposalInfo:
+    def cast_vote(self, request: CastVoteRequest, context: Any) -> ProposalInfo:
         proposal = self.find(request.proposal_id, context)
         if proposal.vote_of(self.node) is not None:
             fail(context, grpc.StatusCode.FAILED_PRECONDITION, "ALREADY_VOTED", f"{self.node} voted already.")
-        vote = messages.VoteInfo(self.node, request.value, request.reason, 0, 1, 1)
+        vote = VoteInfo(self.node, request.value, request.reason, 0, 1, 1)
         return self.keep(replace(proposal, votes=(*proposal.votes, vote)))
 
-    def close_proposal(self, request: messages.CloseProposalRequest, context: Any) -> ProposalInfo:
+    def close_proposal(self, request: CloseProposalRequest, context: Any) -> ProposalInfo:
         return self.keep(decided(self.find(request.proposal_id, context), Decision.NO_QUORUM, "closed"))
 
-    def record_execution(self, request: messages.RecordExecutionRequest, context: Any) -> ProposalInfo:
+    def record_execution(self, request: RecordExecutionRequest, context: Any) -> ProposalInfo:
         return self.executed(self.find(request.proposal_id, context), self.node, request.outcome.value, request.detail)
 
-    def list_holds(self, _request: messages.ListHoldsRequest, _context: Any) -> messages.Holds:
-        return messages.Holds(())
+    def list_holds(self, _request: ListHoldsRequest, _context: Any) -> Holds:
+        return Holds(())
 
-    def list_held_agents(self, _request: messages.ListHeldAgentsRequest, _context: Any) -> messages.HeldAgents:
-        return messages.HeldAgents((), False)
+    def list_held_agents(self, _request: ListHeldAgentsRequest, _context: Any) -> HeldAgents:
+        return HeldAgents((), False)
 
-    def list_seen_agents(self, _request: messages.ListSeenAgentsRequest, _context: Any) -> messages.SeenAgents:
-        return messages.SeenAgents((messages.SeenAgent("b", 1, 1, 1, 0, 0, 0),), False)
+    def list_seen_agents(self, _request: ListSeenAgentsRequest, _context: Any) -> SeenAgents:
+        return SeenAgents((SeenAgent("b", 1, 1, 1, 0, 0, 0),), False)
 
-    def list_grants(self, _request: messages.ListGrantsRequest, _context: Any) -> messages.GrantPage:
-        grant = messages.Grant("agent-7", "send", "to", canonical_json(self.state.answered).decode(), 2**52)
-        return messages.GrantPage((messages.GrantInfo("prop-0009", grant),), 0)
+    def list_grants(self, _request: ListGrantsRequest, _context: Any) -> GrantPage:
+        grant = Grant("agent-7", "send", "to", canonical_json(self.state.answered).decode(), 2**52)
+        return GrantPage((GrantInfo("prop-0009", grant),), 0)
 
-    def list_limits(self, _request: messages.ListLimitsRequest, _context: Any) -> messages.LimitList:
-        usage = messages.LimitUsage("a", "b", ("c",), "deny", "3", "1", "1", "args.to", self.state.answered)
-        return messages.LimitList(self.node, (usage,))
+    def list_limits(self, _request: ListLimitsRequest, _context: Any) -> LimitList:
+        usage = LimitUsage("a", "b", ("c",), "deny", "3", "1", "1", "args.to", self.state.answered)
+        return LimitList(self.node, (usage,))
 
-    def list_approvers(self, _request: messages.ListApproversRequest, _context: Any) -> messages.Approvers:
-        return messages.Approvers(
-            (messages.ApproverInfo("anna", (messages.DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),)
-        )
+    def list_approvers(self, _request: ListApproversRequest, _context: Any) -> Approvers:
+        return Approvers((ApproverInfo("anna", (DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),))
 
-    def report_execution(self, request: messages.ReportExecutionRequest, context: Any) -> ProposalInfo:
+    def report_execution(self, request: ReportExecutionRequest, context: Any) -> ProposalInfo:
         signed = decode(request.receipt, Signed)
         record = signed.record
         assert isinstance(record, Receipt)
@@ -371,88 +452,82 @@ class Service:
 
     def executed(self, proposal: ProposalInfo, executor_id: str, outcome: str, detail: str) -> ProposalInfo:
         """Add a receipt to a proposal and return the updated proposal."""
-        receipt = messages.ReceiptInfo(executor_id, messages.ExecutionOutcome(outcome), detail, 1, 1)
+        receipt = ReceiptInfo(executor_id, ExecutionOutcome(outcome), detail, 1, 1)
         status = ProposalStatus.EXECUTED if outcome == "succeeded" else proposal.status
         return self.keep(replace(proposal, receipts=(*proposal.receipts, receipt), status=status))
 
-    def get_proposal(self, request: messages.GetProposalRequest, context: Any) -> ProposalInfo:
+    def get_proposal(self, request: GetProposalRequest, context: Any) -> ProposalInfo:
         proposal = self.find(request.proposal_id, context)
         return replace(proposal, digest="short") if self.state.corrupt else proposal
 
-    def list_proposals(self, request: messages.ListProposalsRequest, _context: Any) -> messages.ProposalPage:
+    def list_proposals(self, request: ListProposalsRequest, _context: Any) -> ProposalPage:
         known = [item for key, item in self.state.proposals.items() if key not in self.state.forgotten]
         if request.before:
-            return messages.ProposalPage(
-                tuple(listed(item) for item in known[: request.before - 1][::-1] if item.decided), 0
-            )
+            return ProposalPage(tuple(listed(item) for item in known[: request.before - 1][::-1] if item.decided), 0)
         wanted = [item for item in known if request.status in (None, item.status)]
         page = wanted[request.after : request.after + (request.page_size or 100)]
         end = request.after + len(page)
-        return messages.ProposalPage(tuple(map(listed, page)), end if end < len(wanted) else 0)
+        return ProposalPage(tuple(map(listed, page)), end if end < len(wanted) else 0)
 
-    def watch(self, request: messages.WatchRequest, context: Any) -> Iterator[EntryInfo]:
+    def watch(self, request: WatchRequest, context: Any) -> Iterator[EntryInfo]:
         known = self.state.entries
         for sequence in range(request.from_sequence, request.from_sequence + 3):
             yield known[sequence] if sequence < len(known) else entry(sequence)
         context.abort(grpc.StatusCode.UNAVAILABLE, "going down")
 
-    def get_history(self, request: messages.GetHistoryRequest, context: Any) -> messages.VotePage:
+    def get_history(self, request: GetHistoryRequest, context: Any) -> VotePage:
         if request.voter_id not in self.state.genesis.epoch:
             fail(context, grpc.StatusCode.NOT_FOUND, "VOTER_UNKNOWN", f"{request.voter_id} is not a voter.")
         votes = [(item.id, item.vote_of(request.voter_id)) for item in self.state.proposals.values()]
-        return messages.VotePage(tuple(messages.PastVote(about, vote) for about, vote in votes if vote is not None), 0)
+        return VotePage(tuple(PastVote(about, vote) for about, vote in votes if vote is not None), 0)
 
-    def get_agreement(self, _request: messages.GetAgreementRequest, _context: Any) -> messages.Agreement:
+    def get_agreement(self, _request: GetAgreementRequest, _context: Any) -> Agreement:
         ids = self.state.genesis.epoch.ids
         rows = tuple(
-            messages.AgreementRow(
-                tuple(1.0 if a == b else 0.5 for b in ids), tuple(4 * ("node-4" not in (a, b)) for b in ids)
-            )
+            AgreementRow(tuple(1.0 if a == b else 0.5 for b in ids), tuple(4 * ("node-4" not in (a, b)) for b in ids))
             for a in ids
         )
-        return messages.Agreement(ids, rows)
+        return Agreement(ids, rows)
 
-    def get_blocs(self, _request: messages.GetBlocsRequest, _context: Any) -> messages.Blocs:
-        return messages.Blocs((messages.Bloc(("node-1", "node-2")),), complete=True)
+    def get_blocs(self, _request: GetBlocsRequest, _context: Any) -> Blocs:
+        return Blocs((Bloc(("node-1", "node-2")),), complete=True)
 
-    def get_summary(self, _request: messages.GetSummaryRequest, _context: Any) -> messages.Summary:
-        return messages.Summary(4, 1, 3, *(0,) * 7, 7, HEAD, 3, 0)
+    def get_summary(self, _request: GetSummaryRequest, _context: Any) -> Summary:
+        return Summary(4, 1, 3, *(0,) * 7, 7, HEAD, 3, 0)
 
-    def get_certificate(self, request: messages.GetCertificateRequest, context: Any) -> messages.CertificateText:
+    def get_certificate(self, request: GetCertificateRequest, context: Any) -> CertificateText:
         self.find(request.proposal_id, context)
-        return messages.CertificateText(self.state.certificate)
+        return CertificateText(self.state.certificate)
 
-    def list_entries(self, request: messages.ListEntriesRequest, _context: Any) -> messages.EntryPage:
+    def list_entries(self, request: ListEntriesRequest, _context: Any) -> EntryPage:
         known = self.state.entries
         chosen = [item for item in known if request.event_type in ("", item.event_type)]
         matches = [item for item in chosen if item.sequence >= request.from_sequence]
-        return messages.EntryPage(tuple(matches[: request.page_size or 100]), len(known))
+        return EntryPage(tuple(matches[: request.page_size or 100]), len(known))
 
-    def get_head(self, _request: messages.GetHeadRequest, _context: Any) -> messages.AuditHead:
-        return messages.AuditHead(3, HEAD, self.state.false_sizes.get(self.node, len(self.state.entries)), HEAD)
+    def get_head(self, _request: GetHeadRequest, _context: Any) -> AuditHead:
+        return AuditHead(3, HEAD, self.state.false_sizes.get(self.node, len(self.state.entries)), HEAD)
 
-    def list_epochs(self, request: messages.ListEpochsRequest, _context: Any) -> messages.EpochPage:
-        return messages.EpochPage(
-            () if self.node in self.state.withholding_epochs else self.state.epochs[request.from_epoch :]
-        )
+    def list_epochs(self, request: ListEpochsRequest, _context: Any) -> EpochPage:
+        return EpochPage(() if self.node in self.state.withholding_epochs else self.state.epochs[request.from_epoch :])
 
-    def verify_chain(self, _request: messages.VerifyChainRequest, _context: Any) -> messages.ChainVerification:
-        return messages.ChainVerification(valid=True, height=3, audit_size=7, audit_head=HEAD)
+    def verify_chain(self, _request: VerifyChainRequest, _context: Any) -> ChainVerification:
+        return ChainVerification(valid=True, height=3, audit_size=7, audit_head=HEAD)
 
-    def export_chain(self, _request: messages.ExportChainRequest, _context: Any) -> Iterator[messages.ExportChunk]:
+    def export_chain(self, _request: ExportChainRequest, _context: Any) -> Iterator[ExportChunk]:
         if self.node in self.state.exports:
-            yield from (messages.ExportChunk((line.decode().strip(),)) for line in self.state.exports[self.node])
+            yield from (ExportChunk((line.decode().strip(),)) for line in self.state.exports[self.node])
             return
-        yield messages.ExportChunk(('{"type":"export"}', '{"type":"block"}'))
-        yield messages.ExportChunk(('{"type":"end"}',))
+        yield ExportChunk(('{"type":"export"}', '{"type":"block"}'))
+        yield ExportChunk(('{"type":"end"}',))
 
-    def get_status(self, _request: messages.GetStatusRequest, _context: Any) -> messages.ClusterStatus:
+    def get_status(self, _request: GetStatusRequest, _context: Any) -> ClusterStatus:
         genesis = self.state.genesis
         voters = tuple(
-            messages.VoterState(voter.id, voter.address, True, 3 if voter.id == self.node else 2, 7, HEAD, 1, 0)
+            VoterState(voter.id, voter.address, True, 3 if voter.id == self.node else 2, 7, HEAD, 1, 0)
             for voter in genesis.epoch.voters
         )
-        return messages.ClusterStatus(
+        return ClusterStatus(
             cluster_id=genesis.cluster,
             name=genesis.name,
             epoch=0,
@@ -465,7 +540,7 @@ class Service:
             node_id=self.node,
             voters=voters,
             pending_commands=0,
-            counters=messages.Counters(),
+            counters=Counters(),
             version="",
             signing_disabled_reason="waiting for peers" if self._is_muted() else "",
             clock_ms=time.time_ns() // 1_000_000 + self.state.clock_offsets_ms.get(self.node, 0),
@@ -476,21 +551,19 @@ class Service:
         self.state.muted_for[self.node] = left - 1
         return left > 0
 
-    def list_voters(self, _request: messages.ListVotersRequest, _context: Any) -> messages.Membership:
+    def list_voters(self, _request: ListVotersRequest, _context: Any) -> Membership:
         voters = self.state.genesis.epoch.voters
-        return messages.Membership(
-            0, 0, tuple(messages.VoterInfo(m.id, m.address, m.public_key, m.weight) for m in voters)
-        )
+        return Membership(0, 0, tuple(VoterInfo(m.id, m.address, m.public_key, m.weight) for m in voters))
 
-    def reload_policy(self, _request: messages.ReloadPolicyRequest, _context: Any) -> messages.PolicyReload:
-        policy = messages.PolicyInfo("file", digest="digest", recent_errors=1, last_error="raised KeyError")
-        return messages.PolicyReload(self.node, policy, "previous")
+    def reload_policy(self, _request: ReloadPolicyRequest, _context: Any) -> PolicyReload:
+        policy = PolicyInfo("file", digest="digest", recent_errors=1, last_error="raised KeyError")
+        return PolicyReload(self.node, policy, "previous")
 
 
 def decided(proposal: ProposalInfo, decision: Decision, cause: str) -> ProposalInfo:
     """Return a copy of a proposal with the given decision."""
     is_critical = proposal.action == "governance"
-    tally = messages.TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, TallyCause(cause), 1)
+    tally = TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, TallyCause(cause), 1)
     return replace(
         proposal, status=ProposalStatus.DECIDED, decision=decision, decided_ms=1_700_000_000_500, tally=tally
     )

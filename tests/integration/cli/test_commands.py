@@ -21,12 +21,14 @@ from tests.integration.cli.fake_cluster import HEAD, FakeCluster, Service, decid
 
 from replication._util.codec import encode
 from replication.api.client import Client
-from replication.api.messages import Decision, Grant, GrantOffer
+from replication.api.messages.tool_calls.reviews import GrantOffer
 from replication.cli.audit import audit
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import print_verbatim
+from replication.consensus.model import Decision
 from replication.node.storage.proofs import epoch_proofs
 from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.tool_calls.grants import Grant
 
 OFFER = GrantOffer(Grant("agent-7", "send", "to", '"ann"'))
 

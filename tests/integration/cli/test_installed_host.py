@@ -29,8 +29,8 @@ from replication.cli.common.output import CommandResult
 from replication.cli.operations import admin_invite, admin_issuer
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.approvers import Device, DeviceSigned
 from replication.protocol.schema.genesis import Genesis, parse_genesis
-from replication.protocol.schema.records import Device, DeviceSigned
 from replication.protocol.verify.genesis_file import load_genesis
 
 

@@ -18,19 +18,14 @@ from acp_harness.simulation.attacks import command_of
 from acp_harness.simulation.host import Host, Pairs
 from replication._util.codec import encode
 from replication.consensus.model import VoteValue
-from replication.node.core import Fetch
+from replication.node.core.state_machine import Fetch
 from replication.protocol.ordering.messages import CommandOffer, Heartbeat, Message, Proposed
-from replication.protocol.schema.records import (
-    NO_EVIDENCE,
-    Commit,
-    Proposal,
-    QuorumCertificate,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Suspect,
-    VerdictRoot,
-)
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Commit, Suspect
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 
 pytestmark = [pytest.mark.usefixtures("fast_signatures"), pytest.mark.slow]
 

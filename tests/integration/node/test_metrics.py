@@ -20,7 +20,7 @@ from tests.support.served_http import ServedHttp
 
 from replication._util.listener import Listener
 from replication._util.metrics import MetricDescription
-from replication.api.messages import PolicyInfo
+from replication.api.messages.cluster import PolicyInfo
 from replication.node.metrics import exporter as metrics
 from replication.node.metrics.exporter import (
     MAX_CONNECTIONS,

@@ -565,7 +565,7 @@ def test_block_sync_rejects_response_with_unrequested_block() -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
-    block, certificate = world.host(0).store.blocks(1, 1)[0]
+    block, certificate = world.host(0).store.chain.blocks(1, 1)[0]
     item = peer_pb2.CommittedBlock(block=block, certificate=certificate)
     assert len(read_page(peer_pb2.BlockPage(blocks=[item]), 1)) == 1
     for page in (None, peer_pb2.BlockPage(blocks=[item, item])):

@@ -14,9 +14,9 @@ from tests.support.policy.evaluations import evaluate_now
 from replication.errors import OperatorError
 from replication.policy.engine import PolicyErrorLog, ProposalInput, import_function
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Evaluation
 from replication.policy.voter import call_voter
 
 

@@ -27,9 +27,9 @@ from replication.policy.checks.origin.check import OriginCheck
 from replication.policy.checks.origin.conversation import Conversation
 from replication.policy.engine import EncodedCall
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Answer, Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator
 

@@ -16,7 +16,7 @@ from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
 from replication.policy.engine import ProposalInput
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.result import Answer, Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator
 from replication.policy.worker_main import RULES_CPU_SECONDS

@@ -24,40 +24,35 @@ from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS, format_proposal_id
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.storage.checkpoints import prune
-from replication.node.storage.database import Store
 from replication.node.storage.proofs import export_lines
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ledger.calls import charge_error
 from replication.protocol.ledger.state import OpenProposal, State
+from replication.protocol.ledger.tool_calls.pending import charge_error
 from replication.protocol.ledger.validate import check_command
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
-from replication.protocol.schema.permits import PermitRequest
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     AddDevice,
     Approval,
-    ApprovedChange,
-    ChargeRequest,
     EnrollApprover,
-    NewView,
-    Proposal,
-    Rejoin,
-    Relay,
     RemoveApprover,
     RemoveDevice,
-    Revoke,
     RevokeGrant,
-    Signed,
-    SignedBallot,
-    Tally,
-    TallyCause,
-    VerdictRoot,
-    Vote,
 )
+from replication.protocol.schema.audit_chain import ApprovedChange
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.blocks import NewView
+from replication.protocol.schema.commands import Rejoin, Relay, Revoke
+from replication.protocol.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import Tally, TallyCause
+from replication.protocol.schema.tool_calls.commands import ChargeRequest, VerdictRoot
+from replication.protocol.schema.tool_calls.permits import PermitRequest
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export
 
@@ -292,7 +287,7 @@ def test_random_commands_produce_verifiable_audit_log_and_certificates(seed: int
     assert set(report.faulty) == set(state.faulty)
     assert report.executed == builder.store.counts.executed
     for number in range(1, state.proposals + 1):
-        row = builder.store.row(number)
+        row = builder.store.proposals.row(number)
         assert row is not None
         if row.tally is not None:
             certificate_report = verify_certificate(builder.certificate(number), builder.genesis)
@@ -332,13 +327,13 @@ def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: i
         if height == restart:
             replica.store = Store.attach(connection, builder.genesis)
             replica.application = VotingApplication(replica.store.state)
-        block, _ = builder.store.block(height)
+        block, _ = builder.store.chain.block(height)
         commands = [replica.application.admit(bytes(raw)) for raw in block.commands]
         # A speculative execution that is never committed must not affect the state.
         replica.application.execute(block.header.time_ms + 5, commands[::-1])
         replica.now_ms = block.header.time_ms - 1
         replica.block(*(command.body for command in commands), after_ms=1)
-        assert replica.store.head()[0] == block.header
+        assert replica.store.chain.head()[0] == block.header
     assert (replica.store.counts.agreement.facts(), replica.store.counts.executed) == (
         builder.store.counts.agreement.facts(),
         builder.store.counts.executed,
@@ -351,7 +346,7 @@ def test_state_restored_from_snapshot_equals_state_of_running_node(
     blocks_apart: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Startup rebuilds open proposals by applying their audit entries again, possibly in a later epoch."""
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", blocks_apart)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", blocks_apart)
     compared = {field.name for field in fields(State)} - {"block", "history", "status_list", "open"}
 
     def comparable(running: State) -> dict[str, Any]:
@@ -369,7 +364,7 @@ def test_state_restored_from_snapshot_equals_state_of_running_node(
         stream = CommandStream(seed)
         for _ in range(25):
             builder = stream.run(1)
-            started = Store.attach(builder.store._connection, builder.genesis)
+            started = Store.attach(builder.store.database.connection, builder.genesis)
             assert comparable(started.state) == comparable(builder.store.state), (seed, builder.height)
 
 
@@ -390,14 +385,17 @@ def test_nodes_that_prune_at_any_time_or_start_from_a_checkpoint_agree(seed: int
         builder.block(builder.batch(proposal), *builder.votes(proposal, " ".join(builder.epoch.ids), reason="yes"))
         for _ in prune(builder.store):
             stream.run(int(stream.rng.random() < 0.03))
-        if builder.store.base.height != checkpoint.height:  # The random rules or faulty voters prevented it.
+        if builder.store.chain.base.height != checkpoint.height:  # The random rules or faulty voters prevented it.
             break
         report = verify_export(builder.export(), builder.genesis)
         assert verify_export(archives + builder.export(), builder.genesis) == replace(report, checkpoint=0)
         assert verify_export(export_lines(catch_up(unpruned, builder)), builder.genesis) == replace(
             report, checkpoint=0
         )
-        for store in catch_up(installed(builder), builder), Store.attach(builder.store._connection, builder.genesis):
+        for store in (
+            catch_up(installed(builder), builder),
+            Store.attach(builder.store.database.connection, builder.genesis),
+        ):
             assert list(export_lines(store)) == builder.export()
             assert prepare(store) == prepare(builder.store)
             assert list(scrub(store))[-1] == builder.height

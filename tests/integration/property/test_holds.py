@@ -21,12 +21,13 @@ from tests.support.protocol.status_lists import build_status_list_files, write_s
 
 from replication._util.codec import encode
 from replication.enforcer.gate.gate import Gate
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.execution import execute
 from replication.protocol.ledger.state import OpenProposal, State
 from replication.protocol.ordering.application import Body
-from replication.protocol.schema.records import Proposal, SignedBallot
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.proposals import Proposal
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -113,7 +114,7 @@ class Adversary:
 
     def restart(self) -> None:
         running = self.state
-        self.builder.store = Store.attach(self.builder.store._connection, self.builder.genesis)
+        self.builder.store = Store.attach(self.builder.store.database.connection, self.builder.genesis)
         self.builder.application = VotingApplication(self.state)
         assert self.state.status_list.root == running.status_list.root
         assert [self.state.holds_on(name) for name in TARGETS] == [running.holds_on(name) for name in TARGETS]
@@ -215,7 +216,7 @@ class Adversary:
 def test_hold_and_release_guarantees_survive_random_event_orders(
     snapshot_blocks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", snapshot_blocks)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", snapshot_blocks)
     reached = Counter[str]()
     for seed in SEEDS:
         adversary = Adversary(1_000 * snapshot_blocks + seed, reached)

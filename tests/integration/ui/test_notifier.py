@@ -22,7 +22,9 @@ from tests.support.ui.webhooks import Webhook, webhook
 from tests.unit.admin.test_doctor import observations
 
 from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
-from replication.api.messages import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
+from replication.api.messages.cluster import ExecutorInfo, Membership
+from replication.api.messages.voting import ProposalInfo
+from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import NotFoundError, OperatorError, UsageError
 from replication.ui.notify import notifier, watch
 from replication.ui.notify.messages import EventType, NotificationBuilder, NotifySettings

@@ -36,7 +36,7 @@ from tests.support.admin.operator_guides import WITHOUT_SYSTEMD, needs_engine
 from acp_harness.faults.testbed.namespaces import PORT, SUBNET, Namespaces
 from replication._util.files import write_private
 from replication.api.client import Client, ClusterOverview, merge
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
 from replication.consensus.rules import commit_quorum
 from replication.errors import RemoteError

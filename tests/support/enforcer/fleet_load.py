@@ -44,7 +44,7 @@ from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.api.client import AsyncClient
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.grants import Grant
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.protocol.schema.voting_rules import ClusterRules
 
 RESULT_BYTES = 2000

@@ -23,14 +23,20 @@ from agent_consensus.formats.names import covers
 from replication._util.codec import decode, encode
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.enforcer.sidecar.tokens import TokenStore
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.setup.config import PermitSettings
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+)
 
 RULES = """\
 [tools."*"]

@@ -15,10 +15,10 @@ from agent_consensus.formats.names import account_of
 from replication.api import convert
 from replication.api.client import AsyncClient
 from replication.api.methods import CALLS
-from replication.node.core.quarantine import QuarantinePolicy
-from replication.node.permits.verdicts.seen_agents import SeenAgentTable
+from replication.node.core.tool_calls.quarantine import QuarantinePolicy
 from replication.node.rpc.agent_service import AgentService
-from replication.protocol.schema.permits import PermitVerdict, VerdictValue
+from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.agents import Agent, AgentFilter, AgentPage, list_agents
 from replication.verify import EpochChain
 

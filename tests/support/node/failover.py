@@ -11,7 +11,8 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster
 
 from acp_harness.bench import LoadResult
 from replication.api.client import AsyncClient, ClientConfig
-from replication.api.messages import Decision, EntryInfo
+from replication.api.messages.audit import EntryInfo
+from replication.consensus.model import Decision
 from replication.errors import RemoteError
 from replication.node.setup.config import TimingSettings
 

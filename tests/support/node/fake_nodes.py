@@ -16,12 +16,13 @@ from tests.support.protocol.status_lists import attest_head
 from acp_harness.simulation.signatures import FastKey
 from replication.api.client import Endpoint
 from replication.errors import ConflictError, ResponseError
-from replication.node.storage.database import Store, Write
 from replication.node.storage.proofs import decision_certificate
 from replication.node.storage.status_list_files import StatusListFiles
+from replication.node.storage.store import Store, Write
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.epochs import Add, AddExecutor
-from replication.protocol.schema.records import Receipt, Signed
+from replication.protocol.schema.signatures import Signed
 from replication.verify import EpochChain, verify_certificate
 
 EXECUTOR_KEY = FastKey("fence-1")
@@ -86,19 +87,19 @@ class FakeNodes:
                 Store.format(connection, self.builder.genesis, SafetyState())
                 self.stores[voter] = Store.attach(connection, self.builder.genesis)
             if voter not in self.behind:
-                self.stores[voter].write(Write(self.builder.committed[self.stores[voter].last_height() :]))
+                self.stores[voter].write(Write(self.builder.committed[self.stores[voter].chain.last_height() :]))
 
     def status(self, proposal_id: str, voter: str = "m1") -> str:
         """Return a proposal's status in a voter's store."""
-        row = self.stores[voter].row(_number(proposal_id))
+        row = self.stores[voter].proposals.row(_number(proposal_id))
         assert row is not None
         return row.status
 
     def receipts(self, proposal_id: str) -> list[str]:
         """Return the outcomes of a proposal's receipts in the store of m1."""
-        row = self.stores["m1"].row(_number(proposal_id))
+        row = self.stores["m1"].proposals.row(_number(proposal_id))
         assert row is not None
-        return [self.stores["m1"].receipt_of(report).outcome for report in row.reports]
+        return [self.stores["m1"].chain.receipt_of(report).outcome for report in row.reports]
 
     def recipients(self, method: str, *voters: str) -> list[str]:
         """Return the recipient of each request for a method, limited to `voters` if any are given."""
@@ -122,7 +123,7 @@ class FakeNodes:
         self, name: str, *_waiting: object, node: str | None = None, **_options: object
     ) -> Any:
         def honest(store: Store) -> bytes | None:
-            return self._files[store].read(store, attest_head(self.builder, store.head()[0]), name)
+            return self._files[store].read(store, attest_head(self.builder, store.chain.head()[0]), name)
 
         return await self._request(node, "list", honest, name)
 

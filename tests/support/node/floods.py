@@ -43,8 +43,9 @@ from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role, server_name
 from replication.protocol.ordering.messages import Heartbeat, LastSigned, TimeoutMessage, read_message
+from replication.protocol.schema.blocks import Prepare, Suspect, Timeout
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Prepare, Signable, Signed, Suspect, Timeout
+from replication.protocol.schema.signatures import Signable, Signed
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.v1 import audit_pb2, peer_pb2, voting_pb2
 

@@ -26,7 +26,7 @@ from replication.api.methods import REQUEST_PERMITS_PATH
 from replication.node.setup.config import read_config, write_config
 from replication.policy.settings import PolicySettings
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import PermitVerdict, SignedVerdicts
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, SignedVerdicts
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 ENTRY_BYTES = 64 * 1024

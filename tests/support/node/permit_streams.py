@@ -17,7 +17,7 @@ from replication._util.codec import decode, encode
 from replication.api import methods
 from replication.api.client import ClientConfig
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
+from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, SignedVerdicts
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 

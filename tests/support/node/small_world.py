@@ -7,7 +7,7 @@ from collections.abc import Callable
 from acp_harness.simulation.host import Host
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.world import World, describe_hosts
-from replication.node.core import Core
+from replication.node.core.state_machine import Core
 
 
 class SmallWorld(World):

@@ -7,7 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replication.api.messages import ClusterStatus, Counters, LimitUsage, PermitHealth, QuotaUsage, Summary, VoterState
+from replication.api.messages.cluster import ClusterStatus, Counters, VoterState
+from replication.api.messages.tool_calls.permits import LimitUsage, PermitHealth, QuotaUsage
+from replication.api.messages.voting import Summary
 from replication.node.metrics.exporter import MetricsSnapshot
 from replication.node.runtime.counters import RpcMetrics, WorkCounts
 from replication.node.runtime.peers import SendQueue

@@ -13,16 +13,31 @@ from tests.support.enforcer.permits import request_for
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 
 from agent_consensus.formats.canonical import MAX_INTEGER
-from replication.api import messages
 from replication.api.client import AsyncClient
+from replication.api.messages.tool_calls.verdicts import (
+    CallReview,
+    CountVerdictsRequest,
+    FindCallsRequest,
+    FoundCalls,
+    LoggedVerdict,
+    VerdictHistogram,
+    VerdictPage,
+)
+from replication.consensus.model import Decision
 from replication.errors import UnavailableError
-from replication.node.permits.verdicts import verdict_search
-from replication.node.permits.verdicts.verdict_keeper import logged_verdict, search_with_rejected_reviews
-from replication.node.permits.verdicts.verdict_log import VerdictLog
 from replication.node.storage.proofs import epoch_proofs
+from replication.node.tool_calls.verdicts import verdict_search
+from replication.node.tool_calls.verdicts.verdict_keeper import logged_verdict, search_with_rejected_reviews
+from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
 from replication.protocol.schema.epochs import Add, Replace
-from replication.protocol.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue, keep_arguments
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.permits import (
+    MINUTE_MS,
+    PermitRequest,
+    PermitVerdict,
+    VerdictValue,
+    keep_arguments,
+)
 from replication.verify import EpochChain
 
 Fault = Callable[[Any, Any], Awaitable[Any]]
@@ -48,7 +63,7 @@ class LoggedVoters:
     def __init__(self, directory: Path, count: int = 4) -> None:
         self.now_ms = START_MS
         self.forgotten_ms: dict[str, int] = {}
-        self.reviews: dict[str, tuple[str, messages.Decision]] = {}
+        self.reviews: dict[str, tuple[str, Decision]] = {}
         self.behind = set[str]()
         self.without_arguments = set[str]()
         self.faults: dict[str, Fault] = {}
@@ -94,7 +109,7 @@ class LoggedVoters:
 
     def review(self, request: str, decision: str) -> str:
         proposal_id, _ = self.reviews.get(request, (f"prop-{len(self.reviews) + 1:04}", None))
-        self.reviews[request] = proposal_id, messages.Decision(decision)
+        self.reviews[request] = proposal_id, Decision(decision)
         return request
 
     def change(self, change: Add | Replace) -> None:
@@ -132,19 +147,19 @@ class LoggedVoters:
         async def search(query: verdict_search.VerdictQuery) -> verdict_search.SearchPage:
             return verdict_search.search(path, query)
 
-        async def find_reviews(requests: Sequence[str]) -> list[messages.CallReview]:
+        async def find_reviews(requests: Sequence[str]) -> list[CallReview]:
             known = {} if node in self.behind else self.reviews
-            return [messages.CallReview(digest, *known[digest]) for digest in requests if digest in known]
+            return [CallReview(digest, *known[digest]) for digest in requests if digest in known]
 
-        if isinstance(request, messages.CountVerdictsRequest):
+        if isinstance(request, CountVerdictsRequest):
             counts = verdict_search.count(path, request.start_ms // MINUTE_MS, request.bucket_minutes, request.buckets)
             values = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW
             allow, deny, review = (tuple(counts[value]) for value in values)
-            return messages.VerdictHistogram(allow, deny, review)
-        if isinstance(request, messages.FindCallsRequest):
+            return VerdictHistogram(allow, deny, review)
+        if isinstance(request, FindCallsRequest):
             found = verdict_search.find(path, [(key.request, key.enforcer, key.requested_ms) for key in request.calls])
             reviews = tuple(await find_reviews([key.request for key in request.calls]))
-            return messages.FoundCalls(_logged(found), reviews, self.forgotten_ms.get(node, 0))
+            return FoundCalls(_logged(found), reviews, self.forgotten_ms.get(node, 0))
         times = request.since_ms, request.until_ms or MAX_INTEGER
         filters = request.agent or "*", request.tool, request.values, request.conversation
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
@@ -153,7 +168,7 @@ class LoggedVoters:
         else:
             page = await search(query)
         epoch = self.ledger.epoch.number
-        return messages.VerdictPage(
+        return VerdictPage(
             _logged(page.verdicts),
             page.next,
             page.has_more,
@@ -165,7 +180,7 @@ class LoggedVoters:
         )
 
 
-def _logged(verdicts: list[verdict_search.StoredVerdict]) -> tuple[messages.LoggedVerdict, ...]:
+def _logged(verdicts: list[verdict_search.StoredVerdict]) -> tuple[LoggedVerdict, ...]:
     return tuple(map(logged_verdict, verdicts))
 
 

@@ -9,9 +9,9 @@ from msgspec import Raw, json
 
 from agent_consensus.formats.transcripts import Transcript
 from replication.policy.engine import EncodedCall, WorkerInput, decoded
-from replication.policy.evaluation import Evaluation
 from replication.policy.file.policy import FilePolicy
-from replication.protocol.schema.permits import PermitRequest
+from replication.policy.result import Evaluation
+from replication.protocol.schema.tool_calls.permits import PermitRequest
 
 
 def encoded_call(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replication._util.codec import encode
-from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.explanations import MAX_EXPLANATION_BYTES, Explanation, FindingRecord
 
 FINDING = FindingRecord("origin", "no trusted origin", "to", "x@example.com", "the result of read_ticket")
 SENTENCE = 'origin: no trusted origin. The value "x@example.com" of `to` came from the result of read_ticket.'

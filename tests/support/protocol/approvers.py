@@ -11,8 +11,7 @@ from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder, real_
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode
 from replication.protocol.crypto.keys import Signer
-from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,
@@ -23,6 +22,7 @@ from replication.protocol.schema.records import (
     RemoveDevice,
     RevokeGrant,
 )
+from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.voting_rules import ClusterRules
 
 EXPIRES_MS = START_MS + DEVICE_REQUEST_TTL_MS

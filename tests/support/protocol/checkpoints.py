@@ -16,8 +16,8 @@ from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import RemoteError
 from replication.node.storage.archives import Archive
 from replication.node.storage.checkpoints import build, prune
-from replication.node.storage.database import Store, Write
 from replication.node.storage.state_transfer import Installer, state_lines
+from replication.node.storage.store import Store, Write
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
@@ -57,11 +57,11 @@ def new_store(builder: LedgerBuilder) -> Store:
 def installed(builder: LedgerBuilder, lines: Iterable[bytes] | None = None, store: Store | None = None) -> Store:
     """Return a restarted store that begins with the given lines of a state, by default those of the builder."""
     store = store or new_store(builder)
-    remaining = iter(state_lines(builder.store, builder.store.base.height) if lines is None else lines)
-    installer = Installer(store, EpochChain(builder.genesis), store.head()[0])
+    remaining = iter(state_lines(builder.store, builder.store.chain.base.height) if lines is None else lines)
+    installer = Installer(store, EpochChain(builder.genesis), store.chain.head()[0])
     while not installer.is_complete:
         installer.add([next(remaining, b"")])
-    return Store.attach(store._connection, builder.genesis)
+    return Store.attach(store.database.connection, builder.genesis)
 
 
 def catch_up(store: Store, builder: LedgerBuilder) -> Store:

@@ -15,8 +15,10 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.ledger import admission, apply
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import Equivocation, Proposal, SignedBallot, Vote
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.verify.certificate import DecisionCertificate
 
 Key = Callable[[str], Signer]

@@ -24,18 +24,22 @@ from msgspec.structs import replace
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.node.storage.database import Store, Write
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
+from replication.node.storage.store import Store, Write
 from replication.protocol.crypto.keys import Signer, SigningKey
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ledger.calls import proposal_for
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.grants import grant_proposal
+from replication.protocol.ledger.tool_calls.grants import grant_proposal
+from replication.protocol.ledger.tool_calls.pending import proposal_for
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.replica import Committed
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.audit_chain import Entry, seconds
+from replication.protocol.schema.ballots import InclusionProof, SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit, Header
+from replication.protocol.schema.commands import Close, Receipt, Rejoin, Relay
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -46,9 +50,14 @@ from replication.protocol.schema.epochs import (
     Voter,
     prove_possession,
 )
+from replication.protocol.schema.evidence import Disclosure, SaltedDigest
+from replication.protocol.schema.fields import Record
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -56,28 +65,6 @@ from replication.protocol.schema.permits import (
     VerdictValue,
     withdrawal_hash,
 )
-from replication.protocol.schema.records import (
-    Block,
-    Close,
-    Commit,
-    Disclosure,
-    Entry,
-    Header,
-    InclusionProof,
-    Proposal,
-    QuorumCertificate,
-    Receipt,
-    Record,
-    Rejoin,
-    Relay,
-    SaltedDigest,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Vote,
-    seconds,
-)
-from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.epochs import EpochChain
@@ -313,7 +300,7 @@ class LedgerBuilder:
         self.application.attach(admitted, attachments)
         execution = self.application.execute(self.now_ms, admitted)
         text = Block.text_of(command.raw for command in admitted)
-        head = self.store.head()[0]
+        head = self.store.chain.head()[0]
         header = Header(
             self.genesis.cluster,
             self.epoch.number,
@@ -357,7 +344,7 @@ class LedgerBuilder:
 
     def entries(self, event_type: str = "") -> list[Entry]:
         """Return all audit entries, or only the entries of the given event type."""
-        all_entries = (entry for height in range(self.height + 1) for entry in self.store.entries_of(height))
+        all_entries = (entry for height in range(self.height + 1) for entry in self.store.chain.entries_of(height))
         return [entry for entry in all_entries if event_type in ("", entry.event_type)]
 
     def export(self) -> list[bytes]:
@@ -423,14 +410,14 @@ class Forgery:
         return cls(
             builder,
             [
-                (builder.store.block(height)[0].header, builder.store.entries_of(height))
+                (builder.store.chain.block(height)[0].header, builder.store.chain.entries_of(height))
                 for height in range(builder.height + 1)
             ],
         )
 
     def locate(self, sequence: int) -> tuple[int, int]:
         """Return the height of the block that contains an audit entry, and the entry's index in that block."""
-        return self.builder.store.locate(sequence)
+        return self.builder.store.chain.locate(sequence)
 
     def swap(self, sequence: int, **changes: Any) -> None:
         """Replace fields of the audit entry with the given sequence number."""

@@ -11,10 +11,13 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
 from replication._util.limits import DAY_MS
-from replication.node.storage.proofs import root_proof
-from replication.protocol.ledger.calls import charge_request_for
-from replication.protocol.ledger.totals import Totals
-from replication.protocol.schema.permits import (
+from replication.node.tool_calls.root_proofs import root_proof
+from replication.protocol.ledger.tool_calls.pending import charge_request_for
+from replication.protocol.ledger.tool_calls.totals import Totals
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge
+from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -23,7 +26,6 @@ from replication.protocol.schema.permits import (
     VerdictValue,
     carry,
 )
-from replication.protocol.schema.records import AMOUNT_UNIT, Charge, Proposal, Signed
 
 
 def charge(amount: float, maximum: int = 1000, *, name: str = "pay", per: str = "", **fields: Any) -> Charge:

@@ -11,16 +11,19 @@ import msgspec
 from tests.support.protocol.ledger_builder import NONCE, OPEN_ENDED, START_MS, LedgerBuilder
 
 from replication._util.codec import encode
-from replication.api.messages import EntryInfo
-from replication.node.rpc import responses
+from replication.api.messages.audit import EntryInfo
+from replication.node.rpc.proposal_responses import entry_info
 from replication.node.storage.proofs import epoch_proofs
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import create_ca
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ordering.application import Body
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.blocks import NewView, Prepare
 from replication.protocol.schema.epochs import Approvable, Voter, prove_possession
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
-from replication.protocol.schema.records import Equivocation, NewView, Prepare, Proposal, SignedBallot, Vote
+from replication.protocol.schema.proposals import Proposal, Vote
 
 NAMES = [f"node-{number}" for number in range(1, 7)]
 STEP_MS = 1000
@@ -121,8 +124,8 @@ class Recorder:
     def entries(self) -> list[EntryInfo]:
         """Return the audit entries in the form that a client receives."""
         shown = [
-            responses.entry(self.builder.store, height, entry)
-            for height, entry in self.builder.store.entries(0, 10_000)
+            entry_info(self.builder.store, height, entry)
+            for height, entry in self.builder.store.chain.entries(0, 10_000)
         ]
         return [msgspec.json.decode(msgspec.json.encode(entry), type=EntryInfo) for entry in shown]
 

@@ -13,7 +13,8 @@ from replication._util.codec import encode
 from replication.enforcer.gate import cache
 from replication.enforcer.gate.cache import StatusListCache
 from replication.node.storage.status_list_files import StatusListFiles
-from replication.protocol.schema.records import HeadAttestation, Header, QuorumCertificate, Signed
+from replication.protocol.schema.blocks import HeadAttestation, Header
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.status_list import StatusList, bucket_of
 from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
 from replication.verify import EpochChain
@@ -40,7 +41,7 @@ def attest_head(builder: LedgerBuilder, header: Header) -> QuorumCertificate[Hea
 def build_status_list_files(builder: LedgerBuilder, status_list: StatusList | None = None) -> dict[str, bytes]:
     """Return all status list files by name. If `status_list` is given, the quorum signs it instead of the real list."""
     node = StatusListFiles()
-    header = builder.store.head()[0]
+    header = builder.store.chain.head()[0]
     head = read_head(node.read(builder.store, None, HEAD_FILE) or b"")
     if status_list is None:
         status_list = builder.store.state.status_list

@@ -11,8 +11,10 @@ from tests.support.protocol.ledger_builder import NONCE, REVIEW_KEY, LedgerBuild
 from tests.support.protocol.limits import charge, review_of, signed_verdict
 
 from replication._util.codec import encode
-from replication.protocol.schema.permits import PermitRequest, withdrawal_hash
-from replication.protocol.schema.records import NO_EVIDENCE, Claim, Disclosure, Proposal
+from replication.protocol.schema.evidence import NO_EVIDENCE, Disclosure
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tool_calls.commands import Claim
+from replication.protocol.schema.tool_calls.permits import PermitRequest, withdrawal_hash
 
 Tampering = Callable[[LedgerBuilder, PermitRequest, Proposal], Proposal]
 

@@ -6,7 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-EXAMPLE_TRACES = Path(__file__).parents[3] / "src" / "replication" / "examples" / "traces.jsonl"
+EXAMPLE_TRACES = (
+    Path(__file__).parents[3] / "src" / "replication" / "policy" / "samples" / "evaluation" / "traces.jsonl"
+)
 
 
 def step(call_id: str, tool: str, result: str = "done", /, **arguments: Any) -> list[dict[str, Any]]:

@@ -33,16 +33,11 @@ from tests.support.real_cluster import (
 )
 
 from replication._util.codec import decode, encode
-from replication.api import messages
 from replication.api.client import Client, ClientConfig, resolve
 from replication.api.key_proofs import HELLO_KEY, SIGNATURE_KEY, metadata_value
-from replication.api.messages import ProposalInfo
-from replication.errors import (
-    PermissionDeniedError,
-    PermitUnavailableError,
-    RemoteError,
-    UnavailableError,
-)
+from replication.api.messages.cluster import ReloadPolicyRequest
+from replication.api.messages.voting import CloseProposalRequest, ExecutionOutcome, GetProposalRequest, ProposalInfo
+from replication.errors import PermissionDeniedError, PermitUnavailableError, RemoteError, UnavailableError
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEIGHT_BYTES, HEIGHT_KEY, frame_of
 from replication.node.setup.directory import NodeDirectory
 from replication.node.setup.voter_keys import VoterKeys
@@ -51,9 +46,11 @@ from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import create_intermediate
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ordering.messages import Heartbeat
+from replication.protocol.schema.blocks import Suspect
+from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.epochs import Replace, Voter, prove_possession
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
-from replication.protocol.schema.records import Receipt, Signed, Suspect
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.protocol.verify.genesis_file import EPOCHS_FILE
 from replication.v1 import peer_pb2, permit_pb2
 
@@ -157,8 +154,8 @@ def test_vote_with_any_minted_or_service_certificate_is_rejected(
         with attacker.client(pair) as client:
             for call in (
                 partial(client.vote, proposal.id, "approve", node="node-1"),
-                partial(client.call, messages.CloseProposalRequest(proposal.id), node="node-1"),
-                partial(client.call, messages.ReloadPolicyRequest(), node="node-1"),
+                partial(client.call, CloseProposalRequest(proposal.id), node="node-1"),
+                partial(client.call, ReloadPolicyRequest(), node="node-1"),
             ):
                 assert rejection(call) in ("VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED")
     with attacker.client(attacker.mint(Role.ADMIN, "local-operator")) as client, pytest.raises(RemoteError) as error:
@@ -194,7 +191,7 @@ def test_receipt_and_approval_without_the_signing_key_are_rejected(
         with attacker.client(pair) as client:
             for call in (
                 partial(client.report_execution, Signed.by("fence-1", attacker.key, receipt), node="node-1"),
-                partial(client.record_execution, decided.id, messages.ExecutionOutcome.SUCCEEDED, node="node-1"),
+                partial(client.record_execution, decided.id, ExecutionOutcome.SUCCEEDED, node="node-1"),
                 partial(client.submit_statement, approval, node="node-1"),
             ):
                 with pytest.raises(RemoteError) as error:
@@ -367,7 +364,7 @@ def test_quorum_of_false_nodes_supplies_no_verdict_and_misleads_no_peer_operator
             with pytest.raises(UnavailableError, match="did not prove"):
                 client.get_proposal(proposal.id, node="node-2")
             with pytest.raises(UnavailableError):  # Approvers and consoles sign only a confirmed response.
-                client.call_confirmed(messages.GetProposalRequest(proposal.id), seconds=2.0)
+                client.call_confirmed(GetProposalRequest(proposal.id), seconds=2.0)
 
         for voter in voters:
             until(partial(_has_logged, cluster, f"it did not prove the voter key of {voter.id}"), "node-1 warns")

@@ -20,9 +20,10 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 from acp_harness.faults.kinds.hosts import add_host
 from replication.admin.enrollment.provision import configure
 from replication.api.client import AsyncClient, Client, ClientConfig, Endpoint
-from replication.api.messages import ClusterStatus, Decision, ProposalStatus
+from replication.api.messages.cluster import ClusterStatus
 from replication.cli.common.main import ExitCode
 from replication.cli.operations.admin_voters import propose_change
+from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import RemoteError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import check_node_dir

@@ -19,9 +19,9 @@ from replication._util.codec import decode, encode
 from replication.api.client import Client, ClientConfig
 from replication.enforcer.gate.gate import Gate
 from replication.errors import VerificationError
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 from replication.protocol.verify.genesis_file import load_genesis
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.verify.tool_calls.permits import verify_permit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.slow]
 

@@ -22,7 +22,7 @@ from replication._util.times import parse_duration_ms
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.consensus.approval import ApprovalRules
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.grants import Grant, value_text
+from replication.protocol.schema.tool_calls.grants import Grant, value_text
 
 APPROVERS = ("anna", "bob")
 

@@ -23,7 +23,7 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication import Gate
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.enforcer.permits.pending import PendingCalls
 from replication.enforcer.permits.requester import CallEvaluation
 from replication.errors import (

@@ -33,10 +33,10 @@ from agent_consensus.errors import PermitDeniedError, PermitPendingError
 from replication._util.codec import decode
 from replication.admin.enrollment.provision import configure
 from replication.admin.hosts.backups import back_up, restore
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import Permit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 

@@ -18,10 +18,12 @@ from tests.support.real_cluster import Cluster, error_details, run_acp, running_
 
 from agent_consensus import PermitClient
 from replication._util.codec import encode
-from replication.api import messages
 from replication.api.convert import from_message, to_message
-from replication.api.messages import ApprovalStatus, Decision, ProposalInfo
+from replication.api.messages.tool_calls.permits import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
+from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.voting import ProposalInfo, SubmitStatementRequest
 from replication.api.methods import CALLS
+from replication.consensus.model import Decision
 from replication.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -33,9 +35,9 @@ from replication.errors import (
 from replication.node.setup.directory import NodeDirectory
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import Permit
-from replication.protocol.schema.records import DeviceSigned, RequestGrant
+from replication.protocol.schema.approvers import DeviceSigned, RequestGrant
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import Permit
 
 POLICY = """\
 [tools."*"]
@@ -131,7 +133,7 @@ def rpc(
 ) -> ApprovalStatus:
     """Submit a call to one node, or withdraw the call if `key` is given."""
     raw = encode(permit)
-    request = messages.WithdrawApprovalRequest(raw, key) if key else messages.RequestApprovalRequest(raw)
+    request = WithdrawApprovalRequest(raw, key) if key else RequestApprovalRequest(raw)
     call = CALLS[type(request)]
     with cluster.channel(cluster.issue(Role.ENFORCER, name), node) as channel:
         method: Any = channel.unary_unary(call.path)
@@ -266,9 +268,9 @@ def test_call_that_is_too_old_or_lacks_a_quorum_of_verdicts_is_never_proposed(cl
 def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster) -> None:
     anna, bob = phones(cluster)
 
-    def request(phone: Phone, grant: Grant) -> messages.SubmitStatementRequest:
+    def request(phone: Phone, grant: Grant) -> SubmitStatementRequest:
         record = RequestGrant(phone.cluster, phone.approver, grant, "nonce")
-        return messages.SubmitStatementRequest(encode(DeviceSigned.by(phone.key, record)))
+        return SubmitStatementRequest(encode(DeviceSigned.by(phone.key, record)))
 
     with cluster.client("viewer") as viewer:
         send = partial(cluster.permits().permit, "mailer", "send", {"to": "x@example.com"}, wait=False)
@@ -281,7 +283,7 @@ def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster)
         with pytest.raises(NotFoundError):
             viewer.call(request(Phone(anna.cluster, "anna", label="stolen"), grant))
 
-        info = messages.GrantInfo(viewer.call_confirmed(request(anna, grant)).proposal_id, grant)
+        info = GrantInfo(viewer.call_confirmed(request(anna, grant)).proposal_id, grant)
         assert get(cluster, raised.value.proposal_id).grant_offers[0].proposed == (info,)
         assert viewer.call_confirmed(request(bob, grant)).proposal_id == info.proposal_id
         approvers_vote(cluster, get(cluster, info.proposal_id))
@@ -298,7 +300,7 @@ def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster)
         with pytest.raises(ConflictError):
             viewer.submit_statement(encode(bob.revokes(raised.value.proposal_id)))
         for _ in range(2):
-            viewer.call_confirmed(messages.SubmitStatementRequest(encode(bob.revokes(info.proposal_id))))
+            viewer.call_confirmed(SubmitStatementRequest(encode(bob.revokes(info.proposal_id))))
         with pytest.raises(PermitPendingError):
             send(conversation="after")
         cluster.settle()

@@ -33,9 +33,10 @@ from agent_consensus.errors import ReviewExpiredError
 from agent_consensus.values import encode_arguments
 from replication._util.codec import decode, encode
 from replication.admin.enrollment.ca import renew_locally
-from replication.api import messages as api_messages
 from replication.api import methods
 from replication.api.client import ClientConfig
+from replication.api.messages.tool_calls import permits as api_messages
+from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
 from replication.cli.common.main import ExitCode
 from replication.errors import (
     InvalidToolCallError,
@@ -47,7 +48,13 @@ from replication.errors import (
 from replication.node.setup.directory import NodeDirectory
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    read_request,
+)
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.v1 import common_pb2
 from replication.v1.permit_pb2 import (
@@ -329,6 +336,6 @@ def test_voter_whose_root_waited_a_month_for_a_quorum_signs_and_expires_verdicts
     until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts")
     with cluster.client() as client:
         until(
-            lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").verdicts,
+            lambda: not client.list_verdicts(ListVerdictsRequest(agent="many"), node="node-1").verdicts,
             "the old verdicts are deleted",
         )

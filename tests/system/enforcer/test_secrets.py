@@ -29,9 +29,9 @@ from agent_consensus.results import Permit
 from agent_consensus.values import encode_arguments
 from replication.admin.enrollment.provision import configure
 from replication.node.setup.config import PermitSettings
+from replication.policy.evaluation.traces import read_traces
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.secrets import mask_text
-from replication.ui.evaluation.traces import read_traces
 
 pytestmark = pytest.mark.cluster
 

@@ -24,9 +24,9 @@ from replication._util.codec import decode
 from replication.api.client import Client
 from replication.enforcer.gate.gate import Gate
 from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
-from replication.protocol.schema.permits import Permit, proposed_request
+from replication.protocol.schema.tool_calls.permits import Permit, proposed_request
 from replication.protocol.verify.certificate import DecisionCertificate
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.verify.tool_calls.permits import verify_permit
 
 pytestmark = pytest.mark.cluster
 

@@ -44,7 +44,7 @@ from replication.enforcer.permits.uploads import Uploads
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
 from replication.policy.settings import PolicySettings
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import Permit, PermitRequest, SignedVerdicts
+from replication.protocol.schema.tool_calls.permits import Permit, PermitRequest, SignedVerdicts
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 TOOLS = [{"type": "function", "function": {"name": "read", "description": "Read a file.", "parameters": {}}}]

@@ -22,8 +22,9 @@ from replication.admin.enrollment.provision import configure
 from replication.admin.hosts.backups import back_up, restore
 from replication.admin.issuer.membership import _last_proposal
 from replication.api.client import AsyncClient, ClientConfig
-from replication.api.messages import ProposalInfo, ProposalStatus
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
+from replication.consensus.model import ProposalStatus
 from replication.errors import RemoteError
 from replication.node.storage.archives import archive_name, list_archives
 from replication.ui.activity.audit import _certificates

@@ -15,14 +15,14 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from agent_consensus.calls import ToolCall
 from replication._util.times import clock_offset, host_time_ms
+from replication.admin.doctor import examination as doctor
 from replication.api.client import ClientConfig
-from replication.api.messages import ProbePermitRequest
+from replication.api.messages.tool_calls.permits import ProbePermitRequest
 from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.errors import PermitUnavailableError
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui import doctor
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from replication._util.limits import DAY_MS
 from replication.api.client import ClientConfig
 from replication.errors import ConflictError
 from replication.node.setup.directory import check_node_dir
-from replication.node.storage.database import Store, Write
+from replication.node.storage.store import Store, Write
 from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -19,7 +19,7 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.resources import children_of
 
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.permits import PermitRequest
+from replication.protocol.schema.tool_calls.permits import PermitRequest
 
 pytestmark = pytest.mark.cluster
 

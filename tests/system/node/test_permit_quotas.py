@@ -21,12 +21,14 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from replication._util.codec import encode
 from replication.admin.enrollment.provision import configure
-from replication.api import messages, methods
+from replication.api import methods
 from replication.api.convert import from_message, to_message
-from replication.node.permits.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
+from replication.api.messages.tool_calls.permits import PermitHealth, PermitProbe, ProbePermitRequest
+from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest, ProveVerdictsRequest
 from replication.node.setup.config import PermitSettings
+from replication.node.tool_calls.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.permits import PermitVerdict
+from replication.protocol.schema.tool_calls.permits import PermitVerdict
 from replication.v1.permit_pb2 import RequestPermitsRequest
 
 pytestmark = pytest.mark.cluster
@@ -68,14 +70,14 @@ def blocked_workers(stream: Stream, directory: Path) -> Iterator[None]:
             marker.unlink()
 
 
-def health(cluster: Cluster) -> messages.PermitHealth:
+def health(cluster: Cluster) -> PermitHealth:
     """Return the permit health of node-1. The probe has the wrong time, so that it does not wait for the policy."""
     with cluster.channel(cluster.issue(Role.VIEWER, f"viewer-{time.time_ns()}")) as channel:
-        call = methods.CALLS[messages.ProbePermitRequest]
-        request = to_message(messages.ProbePermitRequest("nonce", 1), call.request_message)
+        call = methods.CALLS[ProbePermitRequest]
+        request = to_message(ProbePermitRequest("nonce", 1), call.request_message)
         send: Any = channel.unary_unary(call.path)
         raw = send(request.SerializeToString(), timeout=WAIT_SECONDS)
-    probe: messages.PermitProbe = from_message(call.response_message.FromString(raw), call.response)
+    probe: PermitProbe = from_message(call.response_message.FromString(raw), call.response)
     return probe.health
 
 
@@ -96,11 +98,11 @@ def doctor(cluster: Cluster, role: str = "viewer") -> list[str]:
 def test_doctor_probe_authorizes_nothing_and_reports_crashing_policy(cluster: Cluster) -> None:
     until(lambda: not doctor(cluster), "the doctor reports no findings")
     with cluster.client() as client, stream_to(cluster) as stream:
-        probe = client.call(messages.ProbePermitRequest("nonce", time.time_ns() // 1_000_000))
+        probe = client.call(ProbePermitRequest("nonce", time.time_ns() // 1_000_000))
         [verdict] = json.loads(probe.verdicts)["verdicts"]
-        [excerpt] = client.call(messages.ProveVerdictsRequest((verdict["number"],))).excerpts
+        [excerpt] = client.call(ProveVerdictsRequest((verdict["number"],))).excerpts
         assert [logged["value"] for logged, _ in json.loads(excerpt)["verdicts"]] == ["deny"]
-        assert not client.list_verdicts(messages.ListVerdictsRequest(agent="acp-doctor")).verdicts
+        assert not client.list_verdicts(ListVerdictsRequest(agent="acp-doctor")).verdicts
         assert client.summary().total_proposals == 0
         assert stream.ask("agent", "crash_next").value == "allow"
     critical, warning = doctor(cluster)

@@ -15,7 +15,7 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from acp_harness.demo_agent import COMPROMISED_POLICY
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
 from replication.enforcer.gate.gate import Gate
 from replication.errors import PermitDeniedError, PermitPendingError

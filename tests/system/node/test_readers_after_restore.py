@@ -23,7 +23,7 @@ from replication.api.client import Client, ClientConfig
 from replication.errors import NotFoundError
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.archives import archive_name, list_archives
-from replication.protocol.schema.records import AuditEventType
+from replication.protocol.schema.audit_chain import AuditEventType
 from replication.ui.html import moment
 
 pytestmark = pytest.mark.cluster

@@ -17,8 +17,8 @@ from tests.support.real_cluster import Cluster, until
 
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.cli.common.main import ExitCode
-from replication.node.permits.verdicts.verdict_search import VerdictQuery, search
 from replication.node.storage.volume import MIB, headroom_bytes
+from replication.node.tool_calls.verdicts.verdict_search import VerdictQuery, search
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -26,7 +26,7 @@ from replication._util.files import write_private
 from replication.admin.enrollment import pins
 from replication.admin.hosts.health import local_channel
 from replication.api.client import Client, ClientConfig
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions
 from replication.errors import InvalidArgumentError, PermissionDeniedError

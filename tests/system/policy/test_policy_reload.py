@@ -20,16 +20,16 @@ from agent_consensus import PermitClient
 from agent_consensus.errors import PermitUnavailableError
 from replication._util.codec import encode
 from replication._util.files import write_private
+from replication.admin.doctor.policy_status import RESTART_WARNING
 from replication.admin.enrollment import pins
 from replication.api.client import Client, resolve
-from replication.api.messages import PolicyInfo, ReloadPolicyRequest
+from replication.api.messages.cluster import PolicyInfo, ReloadPolicyRequest
 from replication.cli.common.main import ExitCode
 from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.pki import key_digest
 from replication.protocol.crypto.roles import Role
-from replication.ui.text.policies import RESTART_WARNING
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -23,15 +23,15 @@ from agent_consensus import PermitClient
 from agent_consensus.formats.messages import from_messages
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure
+from replication.admin.local.evaluated_voters import cluster_voters
 from replication.api.client import ClientConfig
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError, PermitUnavailableError
 from replication.node.setup.config import MonitoringSettings, PermitSettings
+from replication.policy.evaluation.replay import replay
+from replication.policy.evaluation.traces import read_traces
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.records import MAX_REASON
+from replication.protocol.schema.tool_calls.commands import MAX_REASON
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.evaluation.replay import replay
-from replication.ui.evaluation.traces import read_traces
-from replication.ui.evaluation.voters import cluster_voters
 from replication.ui.notify.messages import EventType, Notification, NotificationBuilder, NotifySettings
 from replication.ui.text.findings import proposal_findings
 

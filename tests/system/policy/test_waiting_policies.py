@@ -18,7 +18,7 @@ from tests.support.real_cluster import provisioned_cluster
 from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError, PermitUnavailableError
 from replication.node.runtime.policy_queue import PolicyQueue
-from replication.policy.evaluation import Evaluation
+from replication.policy.result import Evaluation
 from replication.policy.worker import PolicyProcess
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from tests.support.protocol.recorder import sample_recorder
 
 from replication._util.codec import decode
 from replication.api.client import AsyncClient
-from replication.api.messages import AuditHead, EntryInfo, EntryPage
+from replication.api.messages.audit import AuditHead, EntryInfo, EntryPage
 from replication.errors import ConflictError, UnavailableError
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.ui.console import verification

@@ -19,7 +19,9 @@ from tests.support.real_cluster import Cluster, until
 from tests.support.ui.ocsf import validate_event
 
 from replication import AsyncClient
-from replication.api import messages
+from replication.api.messages.audit import EntryPage
+from replication.api.messages.tool_calls.verdicts import VerdictPage
+from replication.api.messages.voting import CertificateText
 from replication.cli.common.main import ExitCode
 from replication.errors import UnavailableError
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -198,11 +200,11 @@ def decisions_in(records: list[Record]) -> list[VerifiedDecision]:
 
 
 def edit_entries(edit: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    return lambda page: replace(page, items=edit(page.items)) if isinstance(page, messages.EntryPage) else page
+    return lambda page: replace(page, items=edit(page.items)) if isinstance(page, EntryPage) else page
 
 
 def edit_certificate(edit: Callable[[str], str]) -> Callable[[Any], Any]:
-    return lambda item: replace(item, text=edit(item.text)) if isinstance(item, messages.CertificateText) else item
+    return lambda item: replace(item, text=edit(item.text)) if isinstance(item, CertificateText) else item
 
 
 def test_decisions_with_a_byzantine_voter_are_complete_and_true(cluster: Cluster) -> None:
@@ -226,7 +228,7 @@ def test_stream_reports_verdicts_that_were_deleted_before_they_were_read(cluster
     cursor = StreamCursor.parse(cluster.acp("audit", "stream").err.split()[-1], cluster.genesis.cluster, "stderr")
     records = read_log(
         cluster,
-        lambda page: replace(page, deleted_end=page.next + 1) if isinstance(page, messages.VerdictPage) else page,
+        lambda page: replace(page, deleted_end=page.next + 1) if isinstance(page, VerdictPage) else page,
         cursor,
     )
     assert records == [Gap("node-1", cursor.calls)]

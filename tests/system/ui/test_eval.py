@@ -23,7 +23,7 @@ from tests.support.ui.traces import EXAMPLE_TRACES, run, step, write_traces
 from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.policy import Finding, ToolCallInput
-from replication.ui.evaluation.tables import MAX_GROUPS
+from replication.ui.report.tables import MAX_GROUPS
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,8 @@ from tests.support.ui.served_console import Visitor, served_console
 from replication._util.codec import encode
 from replication.api.client import Client, ClientConfig
 from replication.errors import RemoteError
-from replication.protocol.schema.records import DEVICE_REQUEST_TTL_MS, STOP_PREFIX, DeviceSigned, RequestStop
+from replication.protocol.schema.approvers import DEVICE_REQUEST_TTL_MS, DeviceSigned, RequestStop
+from replication.protocol.schema.proposals import STOP_PREFIX
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

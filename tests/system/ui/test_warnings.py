@@ -17,7 +17,7 @@ from tests.support.real_cluster import Cluster, until
 
 from replication.api import convert
 from replication.api.client import ClientConfig, transport
-from replication.api.messages import ClusterStatus, Membership, OverdueClient
+from replication.api.messages.cluster import ClusterStatus, Membership, OverdueClient
 from replication.errors import RemoteError
 from replication.ui.notify.watch import Watch
 
@@ -64,7 +64,7 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
 STALLED_NODE = """
 import sys
 from replication.cli.common.main import main
-from replication.protocol.ordering.block_builder import BlockBuilder
+from replication.protocol.ordering.coordinator import BlockBuilder
 BlockBuilder.collect = lambda *_: None
 BlockBuilder.collect_due_ms = None
 main(["node", "run", "--node-dir", sys.argv[1]])

@@ -15,24 +15,24 @@ from replication.admin.doctor.checks import (
     diagnose,
     prefixes_to_compare,
 )
-from replication.admin.doctor.doctor_outcomes import diagnose_refusals, unusable_status_list
-from replication.api.messages import (
+from replication.admin.doctor.examination import _check_policies
+from replication.admin.doctor.outcomes import diagnose_refusals, unusable_status_list
+from replication.api.messages.cluster import (
     Backlog,
     ClusterStatus,
     Counters,
     ExecutorInfo,
     FailedVote,
-    LedgerRefusal,
     Membership,
     OverdueClient,
     PolicyInfo,
-    Summary,
     VoterInfo,
     VoterState,
 )
+from replication.api.messages.health import LedgerRefusal
+from replication.api.messages.voting import Summary
 from replication.enforcer.gate.cache import ahead_error
 from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
-from replication.ui.doctor import _check_policies
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

@@ -15,11 +15,23 @@ from msgspec import Struct
 from msgspec.structs import fields
 from tests.support.protocol.bad_names import BAD_ACTIONS, BAD_TARGETS
 
-from replication.api import messages
 from replication.api.convert import FieldError, checked, from_message, plain, to_message
+from replication.api.messages.audit import ListEntriesRequest
+from replication.api.messages.tool_calls.permits import ApprovalStatus
+from replication.api.messages.voting import (
+    Bloc,
+    CastVoteRequest,
+    ExecutionOutcome,
+    GetBlocsRequest,
+    GetHistoryRequest,
+    ListProposalsRequest,
+    ProposeRequest,
+    RecordExecutionRequest,
+)
 from replication.api.methods import CALLS
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.tally import TallyCause
 from replication.v1 import common_pb2, permit_pb2, voting_pb2
 
 STRUCT_CLASSES = sorted(
@@ -90,36 +102,34 @@ def test_protobuf_message_has_same_fields_as_its_struct(kind: type[Any]) -> None
 
 
 def test_parsing_protobuf_message_uses_defaults_for_omitted_fields() -> None:
-    listing = from_message(message_of(messages.ListProposalsRequest)(), messages.ListProposalsRequest)
-    assert listing == messages.ListProposalsRequest()
-    proposal = from_message(
-        message_of(messages.ProposeRequest)(request_id="r", action="release"), messages.ProposeRequest
-    )
+    listing = from_message(message_of(ListProposalsRequest)(), ListProposalsRequest)
+    assert listing == ListProposalsRequest()
+    proposal = from_message(message_of(ProposeRequest)(request_id="r", action="release"), ProposeRequest)
     assert (proposal.window_ms, proposal.evidence, proposal.target) == (None, None, "")
 
 
 VALID_FIELDS = {"request_id": "a", "action": "release", "proposal_id": "prop-0001", "value": 1, "outcome": 2}
 INVALID_FIELDS: list[tuple[type[Any], str, str, Iterable[Any]]] = [
-    (messages.ProposeRequest, "request_id", "1 to 64 characters", ("", "a b", "a" * 65)),
-    (messages.ProposeRequest, "action", "a-z 0-9", BAD_ACTIONS),
-    (messages.ProposeRequest, "target", "ASCII", BAD_TARGETS),
-    (messages.ProposeRequest, "window_ms", "from 0 to", (2**60, 2**63)),
-    (messages.ProposeRequest, "expiry_ms", "from 0 to", (2**64 - 1,)),
-    (messages.ProposeRequest, "evidence_json", "JSON object", ("{", "[1]", '"text"', '{"a":1e999}', "[" * 60_000)),
-    (messages.ProposeRequest, "evidence_json", "has a duplicate key", ('{"a":1,"a":2}',)),
-    (messages.ProposeRequest, "evidence_json", "NaN", ('{"a":NaN}',)),
-    (messages.ProposeRequest, "evidence_json", "UTF-8", ('{"a":"\\ud800"}',)),
-    (messages.CastVoteRequest, "proposal_id", "prop-0001", ("", "0001", "prop-1", "prop-00001")),
-    (messages.CastVoteRequest, "value", "approve, reject", (0, 4, -1)),
-    (messages.CastVoteRequest, "reason", "at most 1024", ("ä" * 1025,)),
-    (messages.RecordExecutionRequest, "outcome", "succeeded, failed", (0, 4)),
-    (messages.RecordExecutionRequest, "detail", "at most 1024", ("x" * 1025,)),
-    (messages.GetHistoryRequest, "voter_id", "1 to 64 characters", ("../x",)),
-    (messages.ListProposalsRequest, "status", "open, decided", (0, 5)),
-    (messages.ListProposalsRequest, "after", "is invalid", (2**64 - 1,)),
-    (messages.ListProposalsRequest, "page_size", "at most 500", (501,)),
-    (messages.ListEntriesRequest, "page_size", "at most 500", (10**6,)),
-    (messages.GetBlocsRequest, "threshold", "at most 1", (1.5, math.nan)),
+    (ProposeRequest, "request_id", "1 to 64 characters", ("", "a b", "a" * 65)),
+    (ProposeRequest, "action", "a-z 0-9", BAD_ACTIONS),
+    (ProposeRequest, "target", "ASCII", BAD_TARGETS),
+    (ProposeRequest, "window_ms", "from 0 to", (2**60, 2**63)),
+    (ProposeRequest, "expiry_ms", "from 0 to", (2**64 - 1,)),
+    (ProposeRequest, "evidence_json", "JSON object", ("{", "[1]", '"text"', '{"a":1e999}', "[" * 60_000)),
+    (ProposeRequest, "evidence_json", "has a duplicate key", ('{"a":1,"a":2}',)),
+    (ProposeRequest, "evidence_json", "NaN", ('{"a":NaN}',)),
+    (ProposeRequest, "evidence_json", "UTF-8", ('{"a":"\\ud800"}',)),
+    (CastVoteRequest, "proposal_id", "prop-0001", ("", "0001", "prop-1", "prop-00001")),
+    (CastVoteRequest, "value", "approve, reject", (0, 4, -1)),
+    (CastVoteRequest, "reason", "at most 1024", ("ä" * 1025,)),
+    (RecordExecutionRequest, "outcome", "succeeded, failed", (0, 4)),
+    (RecordExecutionRequest, "detail", "at most 1024", ("x" * 1025,)),
+    (GetHistoryRequest, "voter_id", "1 to 64 characters", ("../x",)),
+    (ListProposalsRequest, "status", "open, decided", (0, 5)),
+    (ListProposalsRequest, "after", "is invalid", (2**64 - 1,)),
+    (ListProposalsRequest, "page_size", "at most 500", (501,)),
+    (ListEntriesRequest, "page_size", "at most 500", (10**6,)),
+    (GetBlocsRequest, "threshold", "at most 1", (1.5, math.nan)),
 ]
 
 
@@ -168,10 +178,10 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
 @pytest.mark.parametrize(
     "enum_class",
     [
-        messages.Decision,
-        messages.ExecutionOutcome,
-        messages.ProposalStatus,
-        messages.VoteValue,
+        Decision,
+        ExecutionOutcome,
+        ProposalStatus,
+        VoteValue,
         TallyCause,
     ],
 )
@@ -186,9 +196,9 @@ def test_protobuf_enum_matches_python_enum_and_reserves_zero_for_unspecified(enu
 @pytest.mark.parametrize("decision", [0, 99])
 def test_response_with_unspecified_or_unknown_enum_value_is_rejected(decision: Any) -> None:
     with pytest.raises(FieldError) as caught:
-        from_message(permit_pb2.ApprovalStatus(proposal_id="prop-0001", decision=decision), messages.ApprovalStatus)
+        from_message(permit_pb2.ApprovalStatus(proposal_id="prop-0001", decision=decision), ApprovalStatus)
     assert caught.value.field == "decision"
 
 
 def test_api_struct_converts_to_plain_dictionary() -> None:
-    assert plain(messages.Bloc(("a", "b"))) == {"voter_ids": ("a", "b")}
+    assert plain(Bloc(("a", "b"))) == {"voter_ids": ("a", "b")}

@@ -20,13 +20,14 @@ from tests.support.protocol.newer_protocol import activate_next_version, with_un
 from replication._util.codec import decode
 from replication._util.limits import DAY_MS, format_proposal_id
 from replication.api import convert
-from replication.api.messages import EntryInfo, EntryPage, ProposalInfo
+from replication.api.messages.audit import EntryInfo, EntryPage
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.audit.archive_files import archives_in, expand, read_lines
 from replication.cli.audit.archived_proposal import ArchivedProposal, archived_decisions
 from replication.cli.audit.audit_sources import load_from_exports
 from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
-from replication.node.rpc import responses
+from replication.node.rpc.proposal_responses import proposal_info
 from replication.node.storage.archives import archive_name
 from replication.node.storage.proofs import epoch_proofs
 from replication.protocol.errors import UpgradeNeededError
@@ -51,9 +52,9 @@ class History:
 
     def archive(self) -> None:
         store = self.builder.store
-        for row in store.rows(0, 1000):
+        for row in store.proposals.rows(0, 1000):
             if row.tally is not None:
-                message = convert.to_message(responses.proposal(store, row), voting_pb2.ProposalInfo)
+                message = convert.to_message(proposal_info(store, row), voting_pb2.ProposalInfo)
                 described = convert.from_message(message, ProposalInfo), self.builder.certificate(row.number)
                 self.served[format_proposal_id(row.number)] = described
         lines = archive_all(self.builder)
@@ -121,12 +122,12 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 def test_archives_with_gaps_in_each_voter_serve_every_proposal_as_the_node_did(history: History) -> None:
     for path in *history.files("m1")[::2], *history.files("m2")[1::2]:
         path.unlink()
-    assert history.builder.store.row(1) is None
+    assert history.builder.store.proposals.row(1) is None
     assert {info.status for info, _ in history.served.values()} == {"executed", "decided", "expired"}
     assert {name: history.read(name) for name in history.served} == history.served
     assert verify_certificate(history.served["prop-0001"][1], history.builder.genesis).authorizes
     assert history.read("prop-0999") is None
-    assert (history.verify().checkpoint, history.verify().height) == (0, history.builder.store.base.height)
+    assert (history.verify().checkpoint, history.verify().height) == (0, history.builder.store.chain.base.height)
 
 
 def test_archives_serve_a_late_vote_that_is_in_a_later_archive_than_its_tally(tmp_path: Path) -> None:
@@ -218,7 +219,7 @@ def test_finished_review_leaves_only_its_short_record() -> None:
             builder.approved_permit(builder.request(key=f"key-{index}"))
         builder.block(after_ms=2 * DAY_MS)
         archive_all(builder)
-        return len(builder.store._connection.serialize()), sum(map(len, builder.export()))
+        return len(builder.store.database.connection.serialize()), sum(map(len, builder.export()))
 
     for none, many in zip(size_after(0), size_after(50), strict=True):
         assert many - none <= 50 * 3000

@@ -11,12 +11,15 @@ from tests.support.protocol.approvers import Phone
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
 
-from replication.api.messages import EntryInfo, VoteValue
+from replication.api.messages.audit import EntryInfo
 from replication.cli.audit.audit_summary import MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.consensus.analysis import BLOC_PROPOSALS
+from replication.consensus.model import VoteValue
 from replication.errors import ResponseError, VerificationError
+from replication.protocol.schema.audit_chain import AuditEventType, Entry
+from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
-from replication.protocol.schema.records import AuditEventType, CountedVote, Entry, Revoke, Tally, TallyCause
+from replication.protocol.schema.tally import CountedVote, Tally, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.entries import ExportedEntries, read_entry
 from replication.verify import verify_export
@@ -155,7 +158,7 @@ def test_report_and_database_agree_on_pending_executions() -> None:
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
         for action in actions:
             recorder.decide(action, "-".join(actions))
-    due = recorder.builder.store.rows(0, 999, due=True)
+    due = recorder.builder.store.proposals.rows(0, 999, due=True)
     assert [proposal.id for proposal in report_data_of(recorder).unconfirmed] == [
         f"prop-{row.number:04d}" for row in due
     ]
@@ -212,7 +215,7 @@ def test_report_does_not_list_superseded_termination_as_awaiting_execution() -> 
     recorder.report("prop-0003", "node-2")
     left = [proposal.id[-1] for proposal in report_data_of(recorder).unconfirmed]
     assert left == ["5"]
-    assert left == [str(row.number) for row in recorder.builder.store.rows(0, 10, due=True)]
+    assert left == [str(row.number) for row in recorder.builder.store.proposals.rows(0, 10, due=True)]
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -8,7 +8,7 @@ import pytest
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 
 from replication.cli.common.permit_views import audit_report
-from replication.protocol.verify.permits import PermitAudit
+from replication.protocol.verify.tool_calls.permits import PermitAudit
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall
 
 

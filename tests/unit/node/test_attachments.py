@@ -18,15 +18,11 @@ from replication.node.storage.retention import FIRST_PASS_MS
 from replication.protocol.ledger.results import CommandOutcome
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES
 from replication.protocol.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
-from replication.protocol.schema.records import (
-    Disclosure,
-    Prepare,
-    Proposal,
-    Propose,
-    QuorumCertificate,
-    Signed,
-    SignedBatch,
-)
+from replication.protocol.schema.ballots import SignedBatch
+from replication.protocol.schema.blocks import Prepare, Propose
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -120,7 +116,7 @@ def test_evidence_cannot_be_tampered_with_during_view_change(tamper: Tamper) -> 
     world.host(2).reboot()  # From here on, the evidence exists only on disk.
     world.host(3).reboot()
     world.until(lambda: all(world.host(index).store.disclosures.get(1) == EVIDENCE for index in (1, 2, 3)))
-    block, certificate = world.host(1).store.block(1)
+    block, certificate = world.host(1).store.chain.block(1)
     assert (block.hash, certificate and certificate.record.view) == (message.block.hash, 1)
 
 

@@ -12,15 +12,15 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from replication._util.codec import encode
 from replication.admin.enrollment.provision import parse_policy
 from replication.admin.errors import ClusterPlanError
-from replication.api.messages import ApproverPolicy, FollowedGroup
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
-from replication.node.core.verdict_memory import MAX_VERDICTS, VerdictMemory
+from replication.node.core.tool_calls.verdict_memory import MAX_VERDICTS, VerdictMemory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.epochs import Replace, Voter, prove_possession
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, VerdictValue
-from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules
 
 ALLOW, DENY, REVIEW, ERROR = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR

@@ -20,12 +20,12 @@ import replication
 from acp_harness.simulation.host import Host
 from acp_harness.simulation.signatures import FastKey
 from replication._util import codec
-from replication.node.core import Ready
+from replication.node.core.state_machine import Ready
 from replication.node.runtime.driver import Driver
-from replication.node.storage.database import Write
+from replication.node.storage.store import Write
 from replication.protocol.ordering.messages import BlockRequest, Heartbeat, Message, read_message
 from replication.protocol.ordering.replica import Send
-from replication.protocol.schema import records
+from replication.protocol.schema import signatures
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -64,7 +64,7 @@ def count_work(world: Any, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     monkeypatch.setattr(world.checkers, "wrote", wrote)
     monkeypatch.setattr(world.network, "send", send_encoded)
     monkeypatch.setattr(FastKey, "sign", counting("signatures", FastKey.sign))
-    monkeypatch.setattr(records, "verify", counting("checks", vars(records)["verify"]))
+    monkeypatch.setattr(signatures, "verify", counting("checks", vars(signatures)["verify"]))
     monkeypatch.setattr(codec, "_encoder", SimpleNamespace(encode=counting("encodings", codec._encoder.encode)))
     for host in world.hosts.values():
         host.disk.set_trace_callback(lambda _: counts.update(["statements"]))
@@ -111,7 +111,7 @@ def test_store_syncs_exactly_the_writes_with_hard_state() -> None:
     full, normal = [(2,)], [(1,)]
     for value in None, None, b"1", b"2", None, b"3":
         store.write(Write(hard_state={"vote": value}))
-        assert store.query("PRAGMA synchronous") == (full if value else normal)
+        assert store.database.query("PRAGMA synchronous") == (full if value else normal)
 
 
 def test_driver_lets_streams_send_only_the_early_messages_before_it_writes() -> None:

@@ -16,7 +16,7 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication.node.core.dry_run import audit_log_usage, refusals
 from replication.protocol.ledger.validate import check_proposal
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -20,8 +20,8 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.logs import LineFormatter
 from replication.node.runtime import event_log
 from replication.node.runtime.event_log import MAX_LAG_MS, SUMMARY_MS, EventLog
+from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, RepairClock, Replace, UpdateRules
-from replication.protocol.schema.records import RemoveApprover
 from replication.protocol.schema.secrets import mask_text
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -16,8 +16,8 @@ from replication.protocol.ledger.admission import read_command
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AGE_MS
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
+from replication.protocol.schema.ballots import SignedBallot
 from replication.protocol.schema.epochs import Remove, RepairClock, Replace, UpdateRules, prove_possession
-from replication.protocol.schema.records import SignedBallot
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -13,17 +13,17 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS
-from replication.node.core.call_counts import CallCounts, CountedCall, CountReason, CountRule
-from replication.node.core.quarantine import QuarantinePolicy
-from replication.node.permits.core.denials import DenialMemory
-from replication.node.permits.permit_quotas import RequestPool
-from replication.node.permits.transcript_intake import TranscriptIntake
+from replication.node.core.tool_calls.call_counts import CallCounts, CountedCall, CountReason, CountRule
+from replication.node.core.tool_calls.denials import DenialMemory
+from replication.node.core.tool_calls.quarantine import QuarantinePolicy
 from replication.node.setup.config import NodeConfig, PermitSettings
 from replication.node.setup.memory import CONNECTION_BYTES, NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
-from replication.node.storage.database import Write
+from replication.node.storage.store import Write
 from replication.node.storage.volume import headroom_bytes
+from replication.node.tool_calls.permit_quotas import RequestPool
+from replication.node.tool_calls.transcript_intake import TranscriptIntake
 from replication.policy.file.loading import parse_policy
-from replication.protocol.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
+from replication.protocol.schema.tool_calls.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.v1.permit_pb2 import TranscriptPart
 
@@ -137,4 +137,4 @@ def test_counted_calls_with_longest_names_fit_the_headroom_of_a_small_audit_log(
         request = request_for("ab" * 32, 1, enforcer="e" * 64, agent=f"{number:0256}", tool="t" * 256)
         policy.denied(ledger.state, request, ("secrets",), 1)
     ledger.write(Write(hard_state=dict(policy.take_writes(1, is_writing=True))))
-    assert MIB < 4096 * ledger.query("PRAGMA page_count")[0][0] <= headroom_bytes(32) // 4
+    assert MIB < 4096 * ledger.database.query("PRAGMA page_count")[0][0] <= headroom_bytes(32) // 4

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replication.node.runtime.policy_budget import CONTENTION_SECONDS, PolicyBudget
-from replication.protocol.schema.permits import PROBES
+from replication.protocol.schema.tool_calls.permits import PROBES
 
 SECONDS = 3600
 CHEAP_SECONDS = 0.001

@@ -12,7 +12,7 @@ from unittest.mock import patch
 from replication.node.runtime.policy_budget import PolicyBudget
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy.engine import ProposalInput
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.result import Answer, Evaluation
 from replication.policy.worker_pipe import Outcome
 
 

@@ -17,22 +17,24 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication._util.limits import MAX_ACCOUNT_CALLS
-from replication.api.messages import ApproverPolicy, FollowedGroup
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
-from replication.node.core import Core
-from replication.node.core.call_counts import CallCounts, CountedCall, CountReason, CountRule
 from replication.node.core.local_voter import LocalVoter
-from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
-from replication.node.permits.core.permit_evaluator import PermitEvaluator
-from replication.policy.evaluation import Answer, Evaluation
+from replication.node.core.state_machine import Core
+from replication.node.core.tool_calls.call_counts import CallCounts, CountedCall, CountReason, CountRule
+from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
+from replication.node.core.tool_calls.quarantine import STEP_MS, Actions, QuarantinePolicy
 from replication.policy.file.loading import PolicySet, parse_policy
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.state import is_withdrawn
+from replication.protocol.schema.commands import Close
 from replication.protocol.schema.epochs import RepairClock
-from replication.protocol.schema.permits import PermitRequest, VerdictValue
-from replication.protocol.schema.records import ATTACK_MARK, Close, Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
+from replication.protocol.schema.tool_calls.permits import PermitRequest, VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules
 
 WINDOW_MS = 600_000

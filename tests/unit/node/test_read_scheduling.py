@@ -19,7 +19,7 @@ from replication.node.runtime import quotas
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.quotas import CALLER, CallerUsage, ReadScheduler
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 
 STORE = cast("Store", None)
 

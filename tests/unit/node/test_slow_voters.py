@@ -11,13 +11,13 @@ from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
 from replication._util.limits import LATE_VOTE_MS
-from replication.api.messages import FailedVote
+from replication.api.messages.cluster import FailedVote
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
-from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal, Vote
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX, STOP_PREFIX, Proposal, Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -265,11 +265,11 @@ def test_failure_on_an_agenda_is_retried_once_the_proposal_is_committed() -> Non
     ("action", "fields", "is_asked"),
     [
         ("quarantine", {"request_id": f"{STOP_PREFIX}1", "evidence": NO_EVIDENCE}, False),
-        ("quarantine", {"request_id": f"{REQUEST_PREFIX}1"}, False),
+        ("quarantine", {"request_id": f"{AUTOMATIC_PREFIX}1"}, False),
         ("quarantine", {"request_id": f"{STOP_PREFIX}1"}, True),
         ("quarantine", {"evidence": NO_EVIDENCE}, True),
         ("terminate", {"request_id": f"{STOP_PREFIX}1", "evidence": NO_EVIDENCE}, True),
-        ("release", {"request_id": f"{REQUEST_PREFIX}1"}, True),
+        ("release", {"request_id": f"{AUTOMATIC_PREFIX}1"}, True),
     ],
 )
 def test_function_sees_everything_but_stops_and_counted_quarantines_which_gain_no_vote(

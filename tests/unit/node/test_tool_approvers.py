@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tests.support.protocol.approvers import enrolled
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
-from replication.api.messages import ApproverPolicy
+from replication.api.messages.cluster import ApproverPolicy
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
@@ -17,8 +17,8 @@ from replication.policy.approvers import approver_policy_of, groups_for, require
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
-from replication.protocol.schema.grants import GrantScope
-from replication.protocol.schema.records import PendingCall
+from replication.protocol.schema.tool_calls.commands import PendingCall
+from replication.protocol.schema.tool_calls.grants import GrantScope
 from replication.protocol.schema.voting_rules import ClusterRules
 
 GROUPS = {"oncall": "@olga @omar", "leads": "@lea @leo @lou", "finance": "@fay @finn", "solo": "@lea m1"}

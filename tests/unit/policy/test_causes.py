@@ -12,10 +12,10 @@ from tests.support.protocol.sample_secrets import TOKEN, shows_secret
 from replication._util.codec import encode
 from replication.policy.checks.origin.causes import MAX_CAUSES
 from replication.policy.checks.origin.passages import MAX_PASSAGES_BYTES
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.protocol.schema.records import Cause
+from replication.policy.result import Answer, Evaluation
+from replication.protocol.schema.tool_calls.explanations import Cause
 from replication.ui.text.findings import describe_finding
 
 FILE = """

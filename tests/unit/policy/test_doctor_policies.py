@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor.doctor_policies import diagnose_automation, diagnose_policies
-from replication.api.messages import PolicyInfo
+from replication.admin.doctor.policies import diagnose_automation, diagnose_policies
+from replication.api.messages.cluster import PolicyInfo
 
 FILE = PolicyInfo("file", ("origin",), "digest")
 EXTENDED = replace(FILE, checks=("origin", "mine"))

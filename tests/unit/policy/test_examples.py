@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from replication.policy import ProposalInput
+from replication.policy.evaluation.cases import Case, cases_in
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.evaluation.cases import Case, cases_in
 
 EXAMPLES = Path(__file__).parents[2] / "support" / "example_policies"
 NODES = ("node-1", "node-2", "node-3", "node-4")

@@ -12,7 +12,8 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication.policy.checks.explanations import explain, reason_for
 from replication.policy.checks.findings import Finding
-from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation
+from replication.protocol.schema.tool_calls.commands import MAX_REASON
+from replication.protocol.schema.tool_calls.explanations import MAX_EXPLANATION_BYTES, Explanation
 from replication.ui.text.findings import describe_finding, render_findings
 
 DECOY = Finding("paths", "changes the system", argument="command", source="the result of search")

@@ -15,11 +15,11 @@ from replication._util.codec import decode, encode
 from replication.policy.checks.explanations import explain
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.origin.passages import MAX_PASSAGES, MAX_PASSAGES_BYTES
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.protocol.schema.records import Explanation, Passage
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.secrets import find_secrets, secrets_within
+from replication.protocol.schema.tool_calls.explanations import Explanation, Passage
 
 POLICY = FilePolicy(
     parse_policy({"p.toml": TRUSTING + "[tools]\nread.reads = true\npay.content = []\npay.deny = 'has(args.x)'"})

@@ -12,7 +12,7 @@ import pytest
 from replication._util.limits import MAX_TEXT
 from replication.consensus import VoteValue
 from replication.policy import ProposalInput, mask_text
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.result import Answer, Evaluation
 from replication.policy.voter import call_voter
 
 PRIVATE = "DE00 PRIVATE 1234"

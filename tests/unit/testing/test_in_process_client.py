@@ -24,7 +24,7 @@ from replication.errors import (
     PermitDeniedError,
     PermitUnavailableError,
 )
-from replication.protocol.schema.permits import PermitRequest, mask_request
+from replication.protocol.schema.tool_calls.permits import PermitRequest, mask_request
 from replication.testing import InProcessClient
 
 application_client = PermitClient("unix:/nonexistent")

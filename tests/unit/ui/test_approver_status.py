@@ -14,16 +14,9 @@ from tests.unit.ui.test_notification_messages import OPEN
 
 from replication.admin.doctor.checks import diagnose
 from replication.api.client import AsyncClient
-from replication.api.messages import (
-    ApprovalInfo,
-    ApproverInfo,
-    ApproverPolicy,
-    DeviceInfo,
-    FollowedGroup,
-    GetProposalRequest,
-    PinnedKey,
-    VoteValue,
-)
+from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo, FollowedGroup, PinnedKey
+from replication.api.messages.voting import ApprovalInfo, GetProposalRequest
+from replication.consensus.model import VoteValue
 from replication.errors import NotFoundError, UnavailableError
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.status import describe_awaited_approvals

@@ -5,14 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.ui.console.charts import (
-    MIN_SEGMENT_HEIGHT,
-    PLOT_HEIGHT,
-    Pair,
-    Series,
-    matrix_of_cases,
-    stacked_chart,
-)
+from replication.ui.console.charts import MIN_SEGMENT_HEIGHT, PLOT_HEIGHT, Pair, Series, matrix_of_cases, stacked_chart
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 

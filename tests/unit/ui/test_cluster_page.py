@@ -9,14 +9,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 from tests.support.protocol.recorder import make_genesis
-from tests.unit.ui.test_health import VOTERS, statuses
+from tests.unit.admin.test_health import VOTERS, statuses
 
 from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, DoctorFinding, Severity, check_expiry
-from replication.api.messages import Agreement, AgreementRow, Membership, VoterInfo
-from replication.protocol.schema.permits import VerdictValue
+from replication.admin.doctor.health import assess
+from replication.api.messages.cluster import Membership, VoterInfo
+from replication.api.messages.voting import Agreement, AgreementRow
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.console import checkup
-from replication.ui.console.health import assess
 from replication.ui.console.pages.activity import call_row, parse_query
 from replication.ui.console.pages.cluster import confirmed_faulty, proposal_matrix
 from replication.verify import EpochChain

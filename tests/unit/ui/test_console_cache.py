@@ -12,7 +12,9 @@ import pytest
 from msgspec import structs
 from tests.support.protocol.recorder import make_genesis
 
-from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus, VoteValue
+from replication.api.messages.audit import AuditHead
+from replication.api.messages.voting import ProposalInfo
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.errors import UnavailableError
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.cache import ConsoleCache

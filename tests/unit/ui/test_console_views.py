@@ -7,22 +7,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.api.messages import (
-    Decision,
+from replication.api.messages.cluster import ExecutorInfo, Membership, VoterInfo
+from replication.api.messages.voting import (
     ExecutionOutcome,
-    ExecutorInfo,
-    Membership,
     ProposalInfo,
-    ProposalStatus,
     ReceiptInfo,
     TallyInfo,
     UnmetCondition,
     VoteInfo,
-    VoterInfo,
-    VoteValue,
 )
 from replication.consensus.approval import ApprovalRules
-from replication.protocol.schema.records import TallyCause
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
+from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote

@@ -9,9 +9,11 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from starlette.exceptions import HTTPException
 
-from replication.api.messages import Grant, GrantInfo, GrantOffer, ProposalInfo
+from replication.api.messages.tool_calls.reviews import GrantInfo, GrantOffer
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus import VoteValue
 from replication.errors import UnavailableError
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.console.context import Console
 from replication.ui.console.offers import choices, chosen_grants

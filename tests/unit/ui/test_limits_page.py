@@ -7,7 +7,7 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
-from replication.api.messages import LimitUsage
+from replication.api.messages.tool_calls.permits import LimitUsage
 from replication.ui.console.pages.limits import LimitUse, combine
 
 USAGE = LimitUsage("support.toml:refund", "refund: 1000 in 24h", ("support",), "deny", "1000", "900.5", "99.5")

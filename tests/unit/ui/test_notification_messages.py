@@ -11,20 +11,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from tests.support.policy.findings import FINDING
 
-from replication.api.messages import (
-    Decision,
-    Explanation,
-    Membership,
-    ProposalInfo,
-    ProposalStatus,
-    UnmetCondition,
-    VerdictInfo,
-    VoteInfo,
-    VoterInfo,
-    VoteValue,
-)
-from replication.protocol.schema.records import FindingRecord
+from replication.api.messages.cluster import Membership, VoterInfo
+from replication.api.messages.tool_calls.reviews import VerdictInfo
+from replication.api.messages.voting import ProposalInfo, UnmetCondition, VoteInfo
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     EventType,

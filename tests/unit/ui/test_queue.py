@@ -15,8 +15,12 @@ from tests.support.protocol.approvers import Phone
 from tests.support.protocol.recorder import make_genesis
 
 from replication._util.codec import encode
-from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo, VoteInfo, VoteValue
-from replication.protocol.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
+from replication.api.messages.tool_calls.reviews import VerdictInfo
+from replication.api.messages.voting import ProposalInfo, VoteInfo
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
+from replication.protocol.schema.approvers import DeviceSigned
+from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
+from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.ballots import are_identical
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache

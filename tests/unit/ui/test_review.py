@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from tests.support.policy.findings import FINDING
 
-from replication.api.messages import VerdictInfo
-from replication.protocol.schema.records import Explanation, FindingRecord, Passage, PassagePart
+from replication.api.messages.tool_calls.reviews import VerdictInfo
+from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord, Passage, PassagePart
 from replication.ui.text.passages import MAX_LINES, passage_lines, passage_runs, prose
 from replication.ui.text.review import ReviewKind, collect_grounds
 

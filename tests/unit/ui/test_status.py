@@ -5,21 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from replication.api.messages import (
-    Decision,
+from replication.api.messages.cluster import ExecutorInfo, Membership, VoterInfo
+from replication.api.messages.voting import (
     ExecutionOutcome,
-    ExecutorInfo,
-    Membership,
     ProposalInfo,
-    ProposalStatus,
     ReceiptInfo,
     TallyInfo,
     UnmetCondition,
     VoteInfo,
-    VoterInfo,
-    VoteValue,
 )
-from replication.protocol.schema.records import TallyCause
+from replication.consensus.model import Decision, ProposalStatus, VoteValue
+from replication.protocol.schema.tally import TallyCause
 from replication.ui.text.status import (
     ago,
     duration,

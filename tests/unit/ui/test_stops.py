@@ -11,23 +11,16 @@ from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
-from replication.api.messages import (
-    ApprovalInfo,
-    ApproverInfo,
-    ApproverPolicy,
-    DeviceInfo,
-    FollowedGroup,
-    HoldInfo,
-    ProposalInfo,
-    UnmetCondition,
-    VoteValue,
-)
+from replication.api.messages.agents import HoldInfo
+from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo, FollowedGroup
+from replication.api.messages.voting import ApprovalInfo, ProposalInfo, UnmetCondition
 from replication.consensus.approval import ApprovalRules
+from replication.consensus.model import VoteValue
 from replication.errors import VerificationError
-from replication.node.rpc import responses
-from replication.node.rpc.responses import open_proposals
+from replication.node.rpc.proposal_responses import open_proposals, proposal_info
 from replication.protocol.ledger import quotas
-from replication.protocol.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import STOP_PREFIX, Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.pages.agents import _propose
 from replication.ui.console.pages.stop import _choose
@@ -108,7 +101,7 @@ def test_close_of_a_stop_is_refused_by_ledger_and_verifier(builder: LedgerBuilde
     assert outcome.reason == "NOT_PROPOSER"
     verify_export(builder.export(), builder.genesis)
     with pytest.MonkeyPatch.context() as faulty:
-        faulty.setattr("replication.protocol.schema.records.STOP_PREFIX", "other")
+        faulty.setattr("replication.protocol.schema.proposals.STOP_PREFIX", "other")
         builder.block(builder.close(stop))
     with pytest.raises(VerificationError):
         verify_export(builder.export(), builder.genesis)
@@ -184,9 +177,9 @@ def test_stop_with_locked_targets_neither_takes_nor_needs_a_lock() -> None:
 
 def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(builder: LedgerBuilder) -> None:
     builder.block(*builder.votes(open_stop(builder, "escalate"), "m1 m2 m3 m4"))
-    [row] = builder.store.rows(0, 1)
+    [row] = builder.store.proposals.rows(0, 1)
     console = AsyncMock(cache=Mock(open=[], rules=builder.epoch.rules))
-    console.find_proposal.return_value = responses.proposal(builder.store, row)
+    console.find_proposal.return_value = proposal_info(builder.store, row)
     running, stopped = Mock(items=[]), Mock(items=[HoldInfo("prop-0002", "quarantine", "agent-7", False)])
     console.ask.side_effect = [running, running, running, stopped]
     with pytest.raises(HTTPException):

@@ -19,7 +19,10 @@ from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
 from replication._util.codec import decode, decode_pretty, digest_of, encode, encode_pretty, from_builtins, type_tag
 from replication._util.errors import MalformedError
 from replication.protocol.ordering.messages import Message
-from replication.protocol.schema.records import Block, Entry, Signed, Vote
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.voting_rules import ClusterRules
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "records.json"
@@ -43,7 +46,7 @@ def test_encoded_records_conform_to_rfc_8785() -> None:
 
 
 def _blocks() -> list[bytes]:
-    return [encode(builder().store.block(height)[0]) for height in range(builder().height + 1)]
+    return [encode(builder().store.chain.block(height)[0]) for height in range(builder().height + 1)]
 
 
 def test_encoded_records_match_golden_vectors() -> None:
@@ -53,7 +56,10 @@ def test_encoded_records_match_golden_vectors() -> None:
         for entry in reversed(builder().entries())
     }
     actual["genesis file"] = {"line": builder().genesis.raw.decode(), "hash": builder().genesis.cluster}
-    actual["last header"] = {"line": encode(builder().store.head()[0]).decode(), "hash": builder().store.head()[0].hash}
+    actual["last header"] = {
+        "line": encode(builder().store.chain.head()[0]).decode(),
+        "hash": builder().store.chain.head()[0].hash,
+    }
     if not VECTORS.exists():
         VECTORS.write_text(json.dumps(actual, indent=1, sort_keys=True) + "\n")
     assert json.loads(VECTORS.read_text()) == actual
@@ -134,7 +140,7 @@ def test_digest_does_not_depend_on_key_order() -> None:
 
 def test_commit_certificate_verifies_as_dsse_envelope() -> None:
     """Third-party tools can verify the certificate with only the public keys."""
-    certificate = builder().store.head()[1]
+    certificate = builder().store.chain.head()[1]
     assert certificate is not None
     envelope = certificate.dsse
     kind = envelope["payloadType"].encode()

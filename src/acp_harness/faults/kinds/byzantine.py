@@ -20,8 +20,10 @@ from replication.errors import ReplicationError
 from replication.node.runtime.driver import Driver
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ordering.messages import Message, Proposed
-from replication.protocol.schema.records import Commit, Prepare, Proposal, Signed
+from replication.protocol.schema.blocks import Commit, Prepare
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.signatures import Signed
 
 
 class ByzantineNode(ByzantineBehavior):

@@ -21,7 +21,7 @@ from acp_harness.faults.testbed.nodes import NodeUnderTest
 from acp_harness.faults.testbed.proxy import CLIENTS, Impairment, links_touching, partition_links
 from replication._util.files import write_private
 from replication.admin.enrollment.ca import load_ca
-from replication.api.messages import ClusterStatus
+from replication.api.messages.cluster import ClusterStatus
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import CertificateExpiredError
 

@@ -35,7 +35,7 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.local.local_cluster import log_tail, spawn_node
 from replication.node.setup.config import read_config, write_config
 from replication.protocol.ordering.messages import Message
-from replication.protocol.schema.records import Signed
+from replication.protocol.schema.signatures import Signed
 
 ALL: Final = "all"
 MessageKinds = tuple[

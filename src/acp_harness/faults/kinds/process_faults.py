@@ -21,7 +21,7 @@ from acp_harness.faults.settings import Seconds
 from acp_harness.faults.testbed.nodes import Claim, Exit, NodeUnderTest
 from replication.admin.local.local_cluster import ACP
 from replication.api.client import AsyncClient
-from replication.api.messages import ClusterStatus
+from replication.api.messages.cluster import ClusterStatus
 from replication.errors import RemoteError
 from replication.node.errors import NodeDirectoryInUseError
 

@@ -35,7 +35,7 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.local_cluster import ACP, with_log
 from replication.api.client import AsyncClient, ClientConfig, Endpoint, merge, wait_until_ready
-from replication.api.messages import ClusterStatus
+from replication.api.messages.cluster import ClusterStatus
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.setup.config import read_config, write_config
 from replication.node.storage.archives import DEFAULT_DIRECTORY, Archive, list_archives

@@ -44,9 +44,10 @@ from replication.enforcer.sidecar.follower import Follower
 from replication.errors import PermitError, RemoteError
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.permits import Permit, approved_arguments, select_excerpts
-from replication.protocol.schema.records import ChargedCall, TallyCause
 from replication.protocol.schema.secrets import find_secrets
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.commands import ChargedCall
+from replication.protocol.schema.tool_calls.permits import Permit, approved_arguments, select_excerpts
 from replication.protocol.verify.certificate import verify_certificate
 
 INVENTED_TOOL: Final = "invented"

@@ -41,22 +41,35 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
-from replication.api import messages
 from replication.api.client import ClientConfig, Endpoint
 from replication.api.client.transport import Transport
+from replication.api.messages.audit import ListEntriesRequest
+from replication.api.messages.tool_calls.grants import ProposeGrantRequest, RevokeGrantRequest
+from replication.api.messages.tool_calls.permits import RequestApprovalRequest
+from replication.api.messages.voting import (
+    ProposalPage,
+    ProposeRequest,
+    ReportExecutionRequest,
+    SubmitStatementRequest,
+    WatchRequest,
+)
 from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Rpc
 from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.consensus.model import Decision
 from replication.errors import InternalServerError, PermitError, RemoteError, ReplicationError
 from replication.node.runtime import quotas
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.admission import split_evidence
-from replication.protocol.ledger.calls import proposal_for
+from replication.protocol.ledger.tool_calls.pending import proposal_for
+from replication.protocol.schema.commands import Close, Receipt
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.grants import MAX_GRANT_MS, Grant
-from replication.protocol.schema.permits import Permit, PermitRequest
-from replication.protocol.schema.records import Close, Disclosure, Proposal, Receipt, Signed
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.grants import MAX_GRANT_MS, Grant
+from replication.protocol.schema.tool_calls.permits import Permit, PermitRequest
 from replication.protocol.verify.status_list import HEAD_FILE
 from replication.v1.permit_pb2 import RequestPermitsRequest
 
@@ -115,7 +128,7 @@ class Attacker:
 
     async def explore(self) -> None:
         """Call every RPC, including the forbidden ones. Reads come first, so that writes can reuse their results."""
-        await self._send(messages.ListEntriesRequest())
+        await self._send(ListEntriesRequest())
         for calls in (filter(_is_read, CALLS.values()), filterfalse(_is_read, CALLS.values())):
             await asyncio.gather(*map(self._try_variations, calls))
 
@@ -129,7 +142,7 @@ class Attacker:
 
     def _floods(self, call: Rpc, goal: Goal) -> Iterator[tuple[Callable[[], Struct], int]]:
         """Yield functions that make requests of one RPC, each with the greatest number of bursts."""
-        if call.request is not messages.ProposeRequest:  # Nodes accept repeats, so these floods need a length.
+        if call.request is not ProposeRequest:  # Nodes accept repeats, so these floods need a length.
             yield partial(self._request, call), 4
             return
         # The actions with quotas of their own come first, because all actions also share one quota.
@@ -137,27 +150,27 @@ class Attacker:
             yield partial(self._proposal, action, goal, LARGE_OBJECT if goal is Goal.BYTES else {}), MAX_BURSTS
         yield partial(self._proposal, "quarantine", goal, {}), MAX_BURSTS  # Take what is too small for a large one.
 
-    def _proposal(self, action: str, goal: Goal, evidence: dict[str, Any]) -> messages.ProposeRequest:
+    def _proposal(self, action: str, goal: Goal, evidence: dict[str, Any]) -> ProposeRequest:
         name = self._knowledge.fresh_name()
         expiry_ms = 1 if goal is Goal.BYTES else 0
         if action == GOVERNANCE:
             change = UpdateRules(replace(self._cluster.rules, evidence_retention_days=self._rng.randint(1_000, 30_000)))
-            return messages.ProposeRequest(name, action, "", json.decode(encode(change)), 0, expiry_ms)
+            return ProposeRequest(name, action, "", json.decode(encode(change)), 0, expiry_ms)
         restriction = Restriction(deny=(name,)) if action == "restrict" else None
-        return messages.ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
+        return ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
 
     def _request(self, call: Rpc) -> Any:
         fresh_name = self._knowledge.fresh_name
-        if call.request is messages.ProposeGrantRequest and self._rng.random() < 0.8:
+        if call.request is ProposeGrantRequest and self._rng.random() < 0.8:
             grant = Grant(ACCOMPLICE, SENDING_TOOL, "to", f'"{fresh_name()}"', host_time_ms() + MAX_GRANT_MS // 2)
-            return messages.ProposeGrantRequest(fresh_name(), fresh_name(), grant)
-        if call.request is messages.RevokeGrantRequest and self._grants and self._rng.random() < 0.8:
-            return messages.RevokeGrantRequest(self._rng.choice(self._grants))
+            return ProposeGrantRequest(fresh_name(), fresh_name(), grant)
+        if call.request is RevokeGrantRequest and self._grants and self._rng.random() < 0.8:
+            return RevokeGrantRequest(self._rng.choice(self._grants))
         return self._knowledge.request(call.request)
 
     def _occupy_streams(self) -> None:
         """Open more streams than the quota allows, and keep them open for the rest of the run."""
-        idle_watch = messages.WatchRequest(from_sequence=2**40)
+        idle_watch = WatchRequest(from_sequence=2**40)
         for endpoint in self._config.endpoints * (quotas.STREAMS.per_client + 1):
             self.process.start(self._send(idle_watch, endpoint, seconds=None))
 
@@ -198,12 +211,12 @@ class Attacker:
 
     def _learn(self, response: object) -> None:
         self._knowledge.learn(response)
-        if isinstance(response, messages.ProposalPage):
+        if isinstance(response, ProposalPage):
             self._grants += [item.id for item in response.items if item.grant and item.approved]
 
 
 def _is_read(call: Rpc) -> bool:
-    return Role.VIEWER in call.roles and call.request is not messages.SubmitStatementRequest
+    return Role.VIEWER in call.roles and call.request is not SubmitStatementRequest
 
 
 class ExecutorAttacker(Attacker):
@@ -211,17 +224,17 @@ class ExecutorAttacker(Attacker):
 
     def _learn(self, response: object) -> None:
         super()._learn(response)
-        if isinstance(response, messages.ProposalPage):
+        if isinstance(response, ProposalPage):
             self._knowledge.learn([item.digest for item in response.items if item.approved], "proposal")
 
     def _request(self, call: Rpc) -> Any:
-        if call.request is not messages.ReportExecutionRequest or self._rng.random() < 0.2:
+        if call.request is not ReportExecutionRequest or self._rng.random() < 0.2:
             return super()._request(call)
         key = SigningKey.load(self._cluster.directory / "executors" / EXECUTOR / "signing.pem")
         cluster = self._cluster.genesis.cluster
         details = {"outcome": "failed", "detail": "x" * MAX_TEXT, "executed_ms": host_time_ms()}
         receipt = self._knowledge.request(Receipt, cluster=cluster, **details)
-        return messages.ReportExecutionRequest(encode(Signed.by(EXECUTOR, key, receipt)))
+        return ReportExecutionRequest(encode(Signed.by(EXECUTOR, key, receipt)))
 
 
 class AgentAttacker:
@@ -285,10 +298,10 @@ class EnforcerAttacker(Attacker):
         engine = self._cluster.engine
         with suppress(PermitError, RemoteError):
             _, collector, _ = await self._sidecar.enforcer.requester.evaluate(self._agents.new_call(REVIEWED_TOOL))
-            request = messages.RequestApprovalRequest(encode(structs.replace(collector.permit(), excerpts=())))
+            request = RequestApprovalRequest(encode(structs.replace(collector.permit(), excerpts=())))
             status = await self._transport.call_once(self._config.endpoints[0], request, CALL_SECONDS)
             engine.fired["excerpts: omitted by an enforcer"] += 1
-            if status.decision is not messages.Decision.NO_QUORUM:
+            if status.decision is not Decision.NO_QUORUM:
                 engine.violate("tool call", f"a call without its excerpt entered a batch: {status}")
 
     async def flood(self, goal: Goal) -> None:
@@ -347,7 +360,7 @@ class VoterAttacker(Attacker):
         return await self._propose(proposal, disclosure)
 
     def _overhear(self, method: str, raw: bytes) -> None:
-        call = CALLS[messages.RequestApprovalRequest]
+        call = CALLS[RequestApprovalRequest]
         if method == call.path:
             request: Any = call.request_message.FromString(raw)
             with suppress(MalformedError):  # The attacker's own requests arrive here too.

@@ -31,7 +31,8 @@ from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.api.client import AsyncClient, ClientConfig
 from replication.api.client.config import resolve
-from replication.api.messages import ProposalInfo, ReloadPolicyRequest, StatementInfo
+from replication.api.messages.cluster import ReloadPolicyRequest
+from replication.api.messages.voting import ProposalInfo, StatementInfo
 from replication.cli.common.main import main
 from replication.consensus.approval import APPROVER, GOVERNANCE, ApprovalRules
 from replication.errors import RemoteError, StorageError
@@ -41,24 +42,24 @@ from replication.node.server import Node, open_store
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
-from replication.node.storage.database import Store, Write
+from replication.node.storage.store import Store, Write
 from replication.node.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     Approval,
     Device,
     DeviceSigned,
     EnrollApprover,
-    Entry,
     RequestGrant,
     RequestStop,
     RevokeGrant,
 )
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.voting_rules import ClusterRules
 
 VOTERS: Final = ("node-1", "node-2", "node-3", "node-4")
@@ -352,7 +353,7 @@ class Cluster:
             self.humans.finish(self.govern(UpdateRules(self.rules)))
         for _ in range(ARCHIVE_ROUNDS):
             drivers = {voter: driver for voter in self.correct if (driver := self.nodes[voter].driver)}
-            if all(driver._store.base.height >= height for driver in drivers.values()):
+            if all(driver._store.chain.base.height >= height for driver in drivers.values()):
                 return
             voter, driver = next(iter(drivers.items()))
             state = driver.core.application.state

@@ -23,11 +23,12 @@ from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
 from replication.api.client import AsyncClient
 from replication.errors import RemoteError
-from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator
+from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
+from replication.policy.judgment import Judgment
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.permits import VerdictValue
-from replication.protocol.schema.records import RequestGrant, RevokeGrant
+from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
+from replication.protocol.schema.tool_calls.grants import Grant
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 
 RECIPIENT: Final = "partner@example.com"
 LONG_SECONDS: Final = 30 * 86_400

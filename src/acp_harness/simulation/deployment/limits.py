@@ -23,13 +23,13 @@ from acp_harness.simulation.limit_invariant import AMOUNTS, LIMITED_AGENT, Limit
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
 from replication.errors import ReplicationError
-from replication.node.permits.approval_service import ApprovalService
-from replication.node.permits.core.limits import Limits
-from replication.protocol.ledger.calls import charge_request_for, proposal_for
+from replication.node.tool_calls.approval_service import ApprovalService
+from replication.policy.limits import Limits
 from replication.protocol.ledger.state import State
+from replication.protocol.ledger.tool_calls.pending import charge_request_for, proposal_for
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.permits import Permit, SignedVerdicts, VerdictValue
-from replication.protocol.schema.records import Charge
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.permits import Permit, SignedVerdicts, VerdictValue
 
 INVENTED: Final = Charge("f" * 32, window_ms=1000, amount="1", max="1000")
 """A charge to a limit that no correct voter has."""

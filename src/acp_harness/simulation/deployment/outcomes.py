@@ -37,13 +37,13 @@ from acp_harness.simulation.deployment.cluster import (
 from agent_consensus.results import AgentStatus
 from replication.admin.doctor.checks import DoctorFinding, Severity
 from replication.api.client import AsyncClient
-from replication.api.messages import CallKey, FindCallsRequest
+from replication.api.messages.tool_calls.verdicts import CallKey, FindCallsRequest
 from replication.enforcer.gate.gate import GateResult
 from replication.errors import ConflictError, ReplicationError
 from replication.node.storage.archives import DEFAULT_DIRECTORY, find_gaps, list_archives
 from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.approvers import DEVICE_REQUEST_TTL_MS, RequestStop
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import DEVICE_REQUEST_TTL_MS, RequestStop
 from replication.verify import verify_export
 
 DEADLINE_SECONDS: Final = 60
@@ -92,7 +92,7 @@ class Outcomes:
         """Check that the archives of the correct voters have every deleted block, and verify as one chain."""
         nodes = [self._cluster.nodes[voter] for voter in self._cluster.correct]
         archives = sorted(archive for node in nodes for archive in list_archives(node.directory / DEFAULT_DIRECTORY))
-        deleted = max(node.driver._store.base.height for node in nodes if node.driver)
+        deleted = max(node.driver._store.chain.base.height for node in nodes if node.driver)
         if gaps := find_gaps(archives, deleted):
             self._engine.violate("archive", f"no correct voter has an archive of the deleted blocks {gaps}")
         elif archives:

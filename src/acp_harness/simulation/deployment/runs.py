@@ -26,11 +26,11 @@ from acp_harness.simulation.deployment.process import RunEnded, current_process
 from acp_harness.simulation.deployment.substitutes import substituted
 from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.world import SimulationResult
-from replication.admin.doctor.doctor_permits import FULL_RATIO
+from replication.admin.doctor.permits import FULL_RATIO
 from replication.errors import ReplicationError
 from replication.node.core.dry_run import audit_log_usage
 from replication.node.storage import checkpoints
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.epochs import RepairClock
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -140,11 +140,11 @@ def _prune_until_killed(
     prune: Callable[[Store, int], Iterator[Any]], cluster: Cluster, node: NodeHost, store: Store, until: int
 ) -> Iterator[Any]:
     """Run the steps of pruning, and kill `node` after a random step that changes its database, or at the end."""
-    base = store.base
+    base = store.chain.base
     is_victim = current_process() is node.process and until > base.height
     for step in prune(store, until):
         yield step
-        if is_victim and store.base != base and cluster.rng.random() < 0.5:
+        if is_victim and store.chain.base != base and cluster.rng.random() < 0.5:
             cluster.engine.fired["crash: while pruning"] += 1
             break
     if is_victim:

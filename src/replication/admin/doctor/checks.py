@@ -20,15 +20,15 @@ from replication._util.plural import pluralize
 from replication.admin.doctor.groups import blocked_groups
 from replication.api.client.config import ClientConfig, followed_files
 from replication.api.client.status import ClusterOverview, merge
-from replication.api.messages import (
+from replication.api.messages.cluster import (
     ApproverInfo,
     ClusterStatus,
     Membership,
-    Summary,
     VoterState,
     approver_policies,
     shadow_agents,
 )
+from replication.api.messages.voting import Summary
 from replication.api.renewal import CA_WARNING_SECONDS, describe_seconds, expiry_warning_seconds, write_problem
 from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.crypto.pki import expiry, lifetime, verified_path

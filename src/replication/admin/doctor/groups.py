@@ -11,13 +11,14 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.api.messages import ApproverInfo, ApproverPolicy, DeviceInfo, ProposalInfo
+from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.errors import ChangeError
 from replication.protocol.ledger.devices import listed_device
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import Add, Epoch, Remove, UpdateRules, apply_change
-from replication.protocol.schema.records import EnrollApprover, RemoveApprover
 from replication.protocol.schema.status_list import count_trust_domains
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.protocol.verify.epochs import EpochChain

@@ -28,26 +28,20 @@ from replication._util.files import read_private, write_file, write_private
 from replication._util.limits import PROTOCOL_VERSION
 from replication._util.times import host_time_ms
 from replication.admin.enrollment.addresses import wildcard
-from replication.admin.enrollment.ca import (
-    INVITATION_FILE,
-    wrap_write_errors,
-)
+from replication.admin.enrollment.ca import INVITATION_FILE, wrap_write_errors
 from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.admin.errors import EnrollmentError
 from replication.api.credentials import credential_paths, install_certificate, read_key_pair
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles, write_copy
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.crypto.pki import (
-    create_ca,
-    create_csr,
-)
+from replication.protocol.crypto.pki import create_ca, create_csr
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis

@@ -28,7 +28,7 @@ import msgspec
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication._util.tasks import wait_at_most
 from replication.admin.executor.executor import ActionHandler, ActionRequest, ActionResult
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import UsageError
 
 EX_TEMPFAIL: Final = 75

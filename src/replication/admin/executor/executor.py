@@ -27,13 +27,14 @@ from replication._util.tasks import cancel_all, wait_at_most
 from replication._util.times import host_time_ms
 from replication.admin.executor.journal import Attempt, Journal
 from replication.api.client.async_client import AsyncClient
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.enforcer.gate.sources import node_sources
 from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import ConflictError, NotFoundError, ReplicationError, ResponseError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.validate import MAX_RECEIPTS
-from replication.protocol.schema.records import Receipt, Signed
+from replication.protocol.schema.commands import Receipt
+from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.status_list import PendingAction
 
 logger = logging.getLogger(__name__)

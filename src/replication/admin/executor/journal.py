@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from replication._util.files import sync_directory
 from replication.admin.errors import JournalError
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import StorageError
 
 _FILE_MODE: Final = 0o600

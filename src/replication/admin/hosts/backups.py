@@ -83,8 +83,8 @@ from replication.node.setup.directory import (
 )
 from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
-from replication.node.storage.database import Store, Write
 from replication.node.storage.state_transfer import Installer, state_lines
+from replication.node.storage.store import Store, Write
 from replication.policy.settings import COPY_DIRECTORY
 from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
 from replication.policy.source_record import RECORD_FILE
@@ -94,9 +94,10 @@ from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis, parse_genesis, require_protocol
-from replication.protocol.schema.records import Block, QuorumCertificate
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
 from replication.v1 import peer_pb2
@@ -211,7 +212,7 @@ def back_up(
             contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
         ):
             return _write_backup(
-                checked, file, _Log(store.state.height, store.base.height, _stored_lines(store)), passphrase
+                checked, file, _Log(store.state.height, store.chain.base.height, _stored_lines(store)), passphrase
             )
     with local_channel(checked) as channel:
         page = _fetch_page(channel, MAX_INTEGER)
@@ -486,7 +487,7 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
 
 
 def _install_state(file: Path, stream: BinaryIO, store: Store) -> None:
-    installer = Installer(store, EpochChain(store.genesis), store.head()[0])
+    installer = Installer(store, EpochChain(store.genesis), store.chain.head()[0])
     try:
         installer.add(iter(lambda: None if installer.is_complete else stream.readline(MAX_LINE_BYTES), None))
     except VerificationError as error:
@@ -546,9 +547,9 @@ def _write_backup(checked: CheckedNodeDirectory, file: Path, log: _Log, passphra
 
 
 def _stored_lines(store: Store) -> Iterator[bytes]:
-    yield from state_lines(store, store.base.height)
-    height = store.base.height + 1
-    while page := store.blocks(height, FETCH_BYTES):
+    yield from state_lines(store, store.chain.base.height)
+    height = store.chain.base.height + 1
+    while page := store.chain.blocks(height, FETCH_BYTES):
         yield from chain.from_iterable(page)
         height += len(page)
 

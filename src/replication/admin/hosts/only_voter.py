@@ -34,43 +34,30 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication._util.times import host_time_ms
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backups import RestoreDraft, require_no_database
-from replication.admin.hosts.recovery import (
-    RecoverySource,
-    merge_epochs,
-    read_status_list,
-    read_store,
-    require_proven,
-)
+from replication.admin.hosts.recovery import RecoverySource, merge_epochs, read_status_list, read_store, require_proven
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import Decision
 from replication.errors import StorageError
-from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
-from replication.node.permits.verdicts.verdict_log import forget_roots
 from replication.node.setup.config import read_config, read_identity
 from replication.node.storage.archives import DEFAULT_DIRECTORY, list_archives
-from replication.node.storage.database import Store, Write
+from replication.node.storage.store import Store, Write
+from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
+from replication.node.tool_calls.verdicts.verdict_log import forget_roots
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.validate import check_record
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.replica import Committed
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit, Header
+from replication.protocol.schema.commands import Rejoin
 from replication.protocol.schema.epochs import RepairClock, UpdateRules
-from replication.protocol.schema.records import (
-    Block,
-    Commit,
-    Header,
-    Inline,
-    Proposal,
-    QuorumCertificate,
-    Rejoin,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Vote,
-)
+from replication.protocol.schema.evidence import Inline
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.status_list import Hold, PendingAction
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs
@@ -219,7 +206,7 @@ class OnlyVoter:
             if not outcome.accepted:
                 raise BackupError(f"The audit log refuses the restore: {outcome.message}. Use acp admin recover.")
         text = Block.text_of(command.raw for command in commands)
-        parent, _ = store.head()
+        parent, _ = store.chain.head()
         header = Header(
             cluster=parent.cluster,
             epoch=application.epoch.number,

@@ -26,10 +26,11 @@ from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
 from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import ReplicationError, VerificationError
 from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import Store, genesis_header
+from replication.node.storage.audit_chain import genesis_header
 from replication.node.storage.proofs import epoch_proofs, export_lines
+from replication.node.storage.store import Store
+from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Header
 from replication.protocol.schema.recovery import CarriedHold, Predecessor, Recovery, number_holds
 from replication.protocol.schema.status_list import Approver, Hold, Item, Split, StatusList
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -225,7 +226,7 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
 
 def read_store(path: Path, store: Store) -> RecoverySource:
     """Return the content of an open database that came from `path`."""
-    header, _ = store.head()
+    header, _ = store.chain.head()
     epochs = EpochChain(store.genesis)
     epochs.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
     items = list(store.state.status_list.items())

@@ -20,13 +20,7 @@ from replication._util.grouping import group_by_key
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
-from replication.admin.enrollment.ca import (
-    fingerprints,
-    is_ca_dir,
-    load_ca,
-    read_invitation,
-    wrap_write_errors,
-)
+from replication.admin.enrollment.ca import fingerprints, is_ca_dir, load_ca, read_invitation, wrap_write_errors
 from replication.admin.enrollment.join_request import Invitation
 from replication.admin.errors import IssuerError
 from replication.admin.issuer.directory import CLIENT_NAME, IssuerDirectory, IssuerSettings

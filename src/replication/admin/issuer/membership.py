@@ -20,8 +20,9 @@ from replication.admin.issuer.directory import IssuerDirectory
 from replication.admin.issuer.messages import is_member, member_named
 from replication.admin.issuer.registry import NameRecord
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
-from replication.api.messages import ProposalInfo, ProposalStatus
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import ProposalStatus
 from replication.errors import NotFoundError, ReplicationError
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.epochs import (

@@ -16,10 +16,10 @@ from typing import Final
 
 from replication._util.codec import TaggedStruct
 from replication.admin.enrollment.join_request import JoinRequest
-from replication.api.messages import ProposalId
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter
+from replication.protocol.schema.fields import ProposalId
 
 AUTHORITIES_PATH: Final = "/v1/ca"
 INVITATION_PATH: Final = "/v1/invitation"

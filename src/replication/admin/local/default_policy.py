@@ -17,7 +17,7 @@ from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
 
-SHIPPED_DIRECTORY: Final = Path(__file__).parents[2] / "policies"
+SHIPPED_DIRECTORY: Final = Path(__file__).parents[2] / "policy" / "samples" / "shipped"
 
 _AGENTS_KEY: Final = re.compile(r"^agents = \[[^]]*]", re.MULTILINE)
 

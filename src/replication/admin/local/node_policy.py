@@ -27,7 +27,7 @@ from replication.admin.local.default_policy import SHADOW_FILE, with_shipped_fil
 from replication.admin.local.dev_directory import is_development
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig
-from replication.api.messages import PolicyInfo, ReloadPolicyRequest
+from replication.api.messages.cluster import PolicyInfo, ReloadPolicyRequest
 from replication.errors import (
     CallCancelledError,
     CallerError,
@@ -38,7 +38,7 @@ from replication.errors import (
 )
 from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy

@@ -22,21 +22,61 @@ from replication._util.codec import encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
-from replication.api import convert, messages
+from replication.api import convert
 from replication.api.client.config import ClientConfig, Endpoint, trusted_epochs
 from replication.api.client.epochs import fetch_epochs
 from replication.api.client.transport import Transport
-from replication.api.messages import (
-    ClusterStatus,
+from replication.api.messages.agents import HoldInfo, ListHoldsRequest
+from replication.api.messages.audit import (
+    AuditHead,
+    ChainVerification,
     EntryInfo,
+    EntryPage,
+    ExportChainRequest,
+    GetHeadRequest,
+    GetStatusListFileRequest,
+    ListEntriesRequest,
+    VerifyChainRequest,
+)
+from replication.api.messages.cluster import (
+    ApproverInfo,
+    ClusterStatus,
+    GetStatusRequest,
+    ListApproversRequest,
+    ListVotersRequest,
+    Membership,
+)
+from replication.api.messages.common import Request
+from replication.api.messages.tool_calls.grants import ListGrantsRequest, ProposeGrantRequest, RevokeGrantRequest
+from replication.api.messages.tool_calls.permits import LimitUsage, ListLimitsRequest
+from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest, VerdictPage
+from replication.api.messages.voting import (
+    Agreement,
+    Blocs,
+    CastVoteRequest,
+    CloseProposalRequest,
     ExecutionOutcome,
+    GetAgreementRequest,
+    GetBlocsRequest,
+    GetCertificateRequest,
+    GetHistoryRequest,
+    GetProposalRequest,
+    GetSummaryRequest,
+    ListProposalsRequest,
     PastVote,
     ProposalInfo,
-    ProposalStatus,
-    VoteValue,
+    ProposeRequest,
+    RecordExecutionRequest,
+    ReportExecutionRequest,
+    StatementInfo,
+    SubmitStatementRequest,
+    Summary,
+    WatchRequest,
 )
 from replication.consensus.evidence import copy_evidence
 from replication.consensus.holds import RELEASE
+from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import (
     ConflictError,
     DeadlineExceededError,
@@ -52,9 +92,12 @@ from replication.errors import (
     VerificationError,
 )
 from replication.protocol.errors import OutgrownError
+from replication.protocol.schema.audit_chain import AuditEventType
+from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import AuditEventType, Header, Signed
 from replication.protocol.schema.restrictions import Restriction, restriction_error
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.protocol.verify.certificate import CertificateReport, claimed_block, verify_certificate
 from replication.protocol.verify.epochs import EpochChain
 
@@ -210,14 +253,12 @@ class AsyncClient:
         """The nodes that the client calls now: any configured nodes, and the voters of its newest verified epoch."""
         return self._transport.endpoint_list.endpoints
 
-    async def _call(
-        self, request: messages.Request[T], timeout_seconds: float | None = None, node: str | None = None
-    ) -> T:
+    async def _call(self, request: Request[T], timeout_seconds: float | None = None, node: str | None = None) -> T:
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         response: T = await self._transport.unary(_checked(request), seconds, node)
         return response
 
-    async def call(self, request: messages.Request[T], **options: Unpack[CallOptions]) -> T:
+    async def call(self, request: Request[T], **options: Unpack[CallOptions]) -> T:
         """Send a low-level request to one node.
 
         The request types are internal. Prefer the method for the specific RPC.
@@ -231,7 +272,7 @@ class AsyncClient:
         """
         return await self._call(request, **options)
 
-    async def _call_once(self, request: messages.Request[T], *, node: str) -> T:
+    async def _call_once(self, request: Request[T], *, node: str) -> T:
         """Send a request to one voter without retries. `VoterPanel` uses this, because it can do without a voter."""
         response: T = await self._transport.call_voter_once(node, _checked(request), self._timeout_seconds)
         return response
@@ -325,7 +366,7 @@ class AsyncClient:
             seen, default_seen = (None, newest) if request_id else (newest, None)
         request_id = request_id or new_request_id()
         salt = salt or hmac.digest(self.config.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
-        request = messages.ProposeRequest(
+        request = ProposeRequest(
             request_id,
             action,
             target,
@@ -355,7 +396,7 @@ class AsyncClient:
             raise UndecidedError(proposal.id, proposal.ends_ms) from error
 
     async def _wait_for_decision(
-        self, proposal: ProposalInfo, request: messages.ProposeRequest, node: str | None
+        self, proposal: ProposalInfo, request: ProposeRequest, node: str | None
     ) -> ProposalInfo:
         """Wait for a proposal's decision, retrying through outages.
 
@@ -373,7 +414,7 @@ class AsyncClient:
                 await asyncio.sleep(RETRY_SECONDS)
         return proposal
 
-    async def _propose(self, request: messages.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
+    async def _propose(self, request: ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
         """Send a proposal, and check that the response matches it. A timeout error explains how to retry."""
         try:
             proposal = await self._call(request, seconds, node)
@@ -402,11 +443,11 @@ class AsyncClient:
 
     async def _call_for_proposal(
         self,
-        request: messages.CastVoteRequest
-        | messages.CloseProposalRequest
-        | messages.RevokeGrantRequest
-        | messages.RecordExecutionRequest
-        | messages.GetProposalRequest,
+        request: CastVoteRequest
+        | CloseProposalRequest
+        | RevokeGrantRequest
+        | RecordExecutionRequest
+        | GetProposalRequest,
         **options: Unpack[CallOptions],
     ) -> ProposalInfo:
         """Send a request about one proposal, and raise `ResponseError` if the response is about another proposal."""
@@ -448,7 +489,7 @@ class AsyncClient:
             PermissionDeniedError: The client has neither the node's local socket nor a pinned key.
             ConflictError: The voter has already voted, or the proposal is already decided.
         """
-        request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason, digest))  # type: ignore[arg-type]
+        request = _checked(CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason, digest))  # type: ignore[arg-type]
         options["node"] = options.get("node") or self.config.single().voter_id
         return await self._call_for_proposal(request, **options)
 
@@ -473,7 +514,7 @@ class AsyncClient:
         """
         if options.get("node") is None:
             options["node"] = (await self.get_proposal(proposal_id, **options)).proposer_id
-        return await self._call_for_proposal(messages.CloseProposalRequest(proposal_id), **options)
+        return await self._call_for_proposal(CloseProposalRequest(proposal_id), **options)
 
     async def record_execution(
         self,
@@ -502,7 +543,7 @@ class AsyncClient:
             ConflictError: The proposal is not approved, or was already executed successfully.
         """
         request = _checked(
-            messages.RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail)  # type: ignore[arg-type]
+            RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail)  # type: ignore[arg-type]
         )
         if options.get("node") is None:
             options["node"] = (await self.status(**options)).node_id
@@ -522,9 +563,9 @@ class AsyncClient:
             ConflictError: The receipt's epoch has ended (sign it again), the proposal is not approved, or the proposal
                 was already executed.
         """
-        return await self._call(messages.ReportExecutionRequest(encode(receipt)), **options)
+        return await self._call(ReportExecutionRequest(encode(receipt)), **options)
 
-    async def submit_statement(self, statement: bytes, **options: Unpack[CallOptions]) -> messages.StatementInfo:
+    async def submit_statement(self, statement: bytes, **options: Unpack[CallOptions]) -> StatementInfo:
         """Submit a statement that an approver's device has signed, such as an approval or a revocation.
 
         The call is idempotent, so any node can accept it. The `viewer` role is sufficient.
@@ -540,9 +581,9 @@ class AsyncClient:
             NotFoundError: The device or the proposal is unknown.
             ConflictError: The voting rules do not allow the statement.
         """
-        return await self._call(messages.SubmitStatementRequest(statement), **options)
+        return await self._call(SubmitStatementRequest(statement), **options)
 
-    async def propose_grant(self, grant: messages.Grant, **options: Unpack[CallOptions]) -> ProposalInfo:
+    async def propose_grant(self, grant: Grant, **options: Unpack[CallOptions]) -> ProposalInfo:
         """Propose a grant. It then needs the same human approvals as a call of its tool.
 
         Args:
@@ -557,7 +598,7 @@ class AsyncClient:
             ConflictError: The end time is not within 90 days, the value is already granted until another time, or the
                 agent has too many grants.
         """
-        request = messages.ProposeGrantRequest(new_request_id(), secrets.token_hex(16), grant)
+        request = ProposeGrantRequest(new_request_id(), secrets.token_hex(16), grant)
         proposal = await self._call(request, **options)
         if proposal.grant != grant:
             raise ResponseError(f"the node returned {proposal.id}, which differs from the requested grant")
@@ -578,9 +619,9 @@ class AsyncClient:
             ConflictError: The proposal is not an approved grant.
         """
         options["node"] = options.get("node") or self.config.single().voter_id
-        await self._call_for_proposal(messages.RevokeGrantRequest(proposal_id), **options)
+        await self._call_for_proposal(RevokeGrantRequest(proposal_id), **options)
 
-    def grants(self, **options: Unpack[CallOptions]) -> AsyncIterator[messages.GrantInfo]:
+    def grants(self, **options: Unpack[CallOptions]) -> AsyncIterator[GrantInfo]:
         """Iterate over the grants that are in force, oldest proposal first.
 
         Args:
@@ -589,7 +630,7 @@ class AsyncClient:
         Returns:
             An iterator over items with a `proposal_id` and a `grant`.
         """
-        return self._items(messages.ListGrantsRequest(), **options)
+        return self._items(ListGrantsRequest(), **options)
 
     async def get_proposal(self, proposal_id: str, **options: Unpack[CallOptions]) -> ProposalInfo:
         """Return a proposal with its votes, tally and receipts.
@@ -604,7 +645,7 @@ class AsyncClient:
         Raises:
             NotFoundError: The proposal does not exist.
         """
-        return await self._call_for_proposal(messages.GetProposalRequest(proposal_id), **options)
+        return await self._call_for_proposal(GetProposalRequest(proposal_id), **options)
 
     def list_proposals(
         self,
@@ -626,10 +667,10 @@ class AsyncClient:
         Returns:
             An iterator that fetches pages on demand. The proposals omit some details; see `ProposalInfo`.
         """
-        request = messages.ListProposalsRequest(status or None, page_size, unconfirmed=unconfirmed)  # type: ignore[arg-type]
+        request = ListProposalsRequest(status or None, page_size, unconfirmed=unconfirmed)  # type: ignore[arg-type]
         return self._items(request, **options)
 
-    async def holds(self, target: str, **options: Unpack[CallOptions]) -> tuple[messages.HoldInfo, ...]:
+    async def holds(self, target: str, **options: Unpack[CallOptions]) -> tuple[HoldInfo, ...]:
         """List the holds on an agent and on its parents, including those that are still being voted on.
 
         The result comes from a single node and is not verified. To enforce an agent's status, use a gate, which
@@ -646,7 +687,7 @@ class AsyncClient:
         Raises:
             InvalidArgumentError: `target` is not a valid name.
         """
-        return (await self._call(messages.ListHoldsRequest(target), **options)).items
+        return (await self._call(ListHoldsRequest(target), **options)).items
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None
@@ -672,9 +713,7 @@ class AsyncClient:
             has_progressed = False
             credentials = self._transport.credentials()
             try:
-                async for entry in self._transport.stream(
-                    _checked(messages.WatchRequest(next_sequence)), timeout_seconds, node
-                ):
+                async for entry in self._transport.stream(_checked(WatchRequest(next_sequence)), timeout_seconds, node):
                     if next_sequence not in (0, entry.sequence):
                         raise ResponseError(f"the node sent audit entry {entry.sequence} instead of {next_sequence}")
                     next_sequence = entry.sequence + 1
@@ -705,9 +744,9 @@ class AsyncClient:
         Raises:
             NotFoundError: The voter is unknown.
         """
-        return self._items(messages.GetHistoryRequest(voter_id, page_size), **options)
+        return self._items(GetHistoryRequest(voter_id, page_size), **options)
 
-    async def agreement(self, **options: Unpack[CallOptions]) -> messages.Agreement:
+    async def agreement(self, **options: Unpack[CallOptions]) -> Agreement:
         """Return how often each pair of voters voted the same way.
 
         Args:
@@ -716,9 +755,9 @@ class AsyncClient:
         Returns:
             The matrix of agreement rates. `rows` has one row for each voter, in the order of `voter_ids`.
         """
-        return await self._call(messages.GetAgreementRequest(), **options)
+        return await self._call(GetAgreementRequest(), **options)
 
-    async def blocs(self, threshold: float = 0.9, **options: Unpack[CallOptions]) -> messages.Blocs:
+    async def blocs(self, threshold: float = 0.9, **options: Unpack[CallOptions]) -> Blocs:
         """Return the groups of voters that usually vote the same way.
 
         Args:
@@ -730,9 +769,9 @@ class AsyncClient:
         """
         if not 0 < threshold <= 1:
             raise UsageError(f"Invalid threshold {threshold}. Use a value above 0 and at most 1.")
-        return await self._call(messages.GetBlocsRequest(threshold), **options)
+        return await self._call(GetBlocsRequest(threshold), **options)
 
-    async def summary(self, **options: Unpack[CallOptions]) -> messages.Summary:
+    async def summary(self, **options: Unpack[CallOptions]) -> Summary:
         """Return the number of voters, proposals and audit entries.
 
         Args:
@@ -741,7 +780,7 @@ class AsyncClient:
         Returns:
             The counts, with proposals broken down by status and decision.
         """
-        return await self._call(messages.GetSummaryRequest(), **options)
+        return await self._call(GetSummaryRequest(), **options)
 
     # --------------------------------------------------------------------------------------------------------- proofs
 
@@ -768,7 +807,7 @@ class AsyncClient:
             VerificationError: The decision certificate is invalid.
             ResponseError: The decision certificate is for a different proposal.
         """
-        text = (await self._call(messages.GetCertificateRequest(proposal_id), **options)).text
+        text = (await self._call(GetCertificateRequest(proposal_id), **options)).text
         if self.config.genesis is None:
             return Certificate(text)
         known = known or self.epoch_chain()
@@ -788,7 +827,7 @@ class AsyncClient:
 
         async def ask(voter: str) -> None:
             with suppress(ReplicationError):
-                response = await self._call_once(messages.GetCertificateRequest(proposal_id), node=voter)
+                response = await self._call_once(GetCertificateRequest(proposal_id), node=voter)
                 known.report(voter, [claimed_block(response.text.encode())])
 
         tasks = [asyncio.create_task(ask(voter)) for voter in known.latest.ids]
@@ -852,7 +891,7 @@ class AsyncClient:
         Raises:
             NotFoundError: The file is not part of a recent status list.
         """
-        return (await self._call(messages.GetStatusListFileRequest(name, if_none_match, wait_ms), **options)).content
+        return (await self._call(GetStatusListFileRequest(name, if_none_match, wait_ms), **options)).content
 
     async def audit_entries(
         self,
@@ -861,7 +900,7 @@ class AsyncClient:
         *,
         event_type: str = "",
         **options: Unpack[CallOptions],
-    ) -> messages.EntryPage:
+    ) -> EntryPage:
         """Return one page of audit entries, in order.
 
         Args:
@@ -873,15 +912,13 @@ class AsyncClient:
         Returns:
             The page. Its `items` are empty after the last entry.
         """
-        page = await self._call(messages.ListEntriesRequest(from_sequence, page_size, event_type), **options)
+        page = await self._call(ListEntriesRequest(from_sequence, page_size, event_type), **options)
         sequences = [entry.sequence for entry in page.items]
         if sequences != sorted(set(sequences)) or (sequences and sequences[0] < from_sequence):
             raise ResponseError("the node sent audit entries that were not requested or are out of order")
         return page
 
-    async def list_verdicts(
-        self, query: messages.ListVerdictsRequest, **options: Unpack[CallOptions]
-    ) -> messages.VerdictPage:
+    async def list_verdicts(self, query: ListVerdictsRequest, **options: Unpack[CallOptions]) -> VerdictPage:
         """Return one page of a voter's verdicts on permit requests, without verifying them.
 
         To search and verify the verdicts of all voters, use `acp permits`.
@@ -895,7 +932,7 @@ class AsyncClient:
         """
         return await self._call(query, **options)
 
-    async def audit_head(self, **options: Unpack[CallOptions]) -> messages.AuditHead:
+    async def audit_head(self, **options: Unpack[CallOptions]) -> AuditHead:
         """Return the length and the latest hash of one node's audit log.
 
         Args:
@@ -904,9 +941,9 @@ class AsyncClient:
         Returns:
             The number of entries and the latest hash, with the height and hash of the latest block.
         """
-        return await self._call(messages.GetHeadRequest(), **options)
+        return await self._call(GetHeadRequest(), **options)
 
-    async def verify_chain(self, **options: Unpack[CallOptions]) -> messages.ChainVerification:
+    async def verify_chain(self, **options: Unpack[CallOptions]) -> ChainVerification:
         """Make one node check its own audit log for corruption.
 
         This does not detect a compromised node. For that, pass the output of `export_chain` to
@@ -922,7 +959,7 @@ class AsyncClient:
         if options.get("node") is None:  # A hedged read would start this long check on every node.
             options["node"] = (await self.status()).node_id
         options.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
-        return await self._call(messages.VerifyChainRequest(), **options)
+        return await self._call(VerifyChainRequest(), **options)
 
     async def export_chain(self, **options: Unpack[CallOptions]) -> AsyncIterator[str]:
         """Stream the whole audit log with its signatures, without verifying it.
@@ -935,13 +972,13 @@ class AsyncClient:
             The lines of the export file, without line feeds.
         """
         seconds = options.get("timeout_seconds") or max(self._timeout_seconds, EXPORT_TIMEOUT_SECONDS)
-        async for chunk in self._transport.stream(messages.ExportChainRequest(), seconds, options.get("node")):
+        async for chunk in self._transport.stream(ExportChainRequest(), seconds, options.get("node")):
             for line in chunk.lines:
                 yield line
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 
-    async def voters(self, **options: Unpack[CallOptions]) -> messages.Membership:
+    async def voters(self, **options: Unpack[CallOptions]) -> Membership:
         """Return the voters and executors of the current epoch, as one node reports them.
 
         Args:
@@ -950,9 +987,9 @@ class AsyncClient:
         Returns:
             The membership, with each voter's key and whether an equivocation proof marks the voter as faulty.
         """
-        return await self._call(messages.ListVotersRequest(), **options)
+        return await self._call(ListVotersRequest(), **options)
 
-    async def approvers(self, **options: Unpack[CallOptions]) -> tuple[messages.ApproverInfo, ...]:
+    async def approvers(self, **options: Unpack[CallOptions]) -> tuple[ApproverInfo, ...]:
         """Return the enrolled approvers, as one node reports them.
 
         Args:
@@ -961,9 +998,9 @@ class AsyncClient:
         Returns:
             The approvers with their devices, sorted by name.
         """
-        return (await self._call(messages.ListApproversRequest(), **options)).items
+        return (await self._call(ListApproversRequest(), **options)).items
 
-    async def limits(self, **options: Unpack[CallOptions]) -> tuple[messages.LimitUsage, ...]:
+    async def limits(self, **options: Unpack[CallOptions]) -> tuple[LimitUsage, ...]:
         """Return what is used and left of each limit, as one node reports it.
 
         Args:
@@ -972,11 +1009,11 @@ class AsyncClient:
         Returns:
             The limits that the node enforces. A limit with `per` has an item for each of its 10 fullest values.
         """
-        return (await self._call(messages.ListLimitsRequest(), **options)).limits
+        return (await self._call(ListLimitsRequest(), **options)).limits
 
     async def call_confirmed(
         self,
-        request: messages.Request[Any],
+        request: Request[Any],
         is_wanted: Callable[[Any], bool] = lambda _: True,
         seconds: float | None = None,
     ) -> Any:
@@ -1068,7 +1105,7 @@ class AsyncClient:
         Returns:
             The status, including the coordinator, the quorums and the reachability of each voter.
         """
-        return await self._call(messages.GetStatusRequest(), **options)
+        return await self._call(GetStatusRequest(), **options)
 
     async def endpoint_of(self, voter_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
         """Return a voter's endpoint, and look it up in the cluster if it is not configured.
@@ -1136,9 +1173,7 @@ class AsyncClient:
     async def _status_at(self, endpoint: Endpoint, timeout_seconds: float) -> ClusterStatus | None:
         started_ms = host_time_ms()
         try:
-            status: ClusterStatus = await self._transport.call_once(
-                endpoint, messages.GetStatusRequest(), timeout_seconds
-            )
+            status: ClusterStatus = await self._transport.call_once(endpoint, GetStatusRequest(), timeout_seconds)
         except (RemoteError, ResponseError):
             return None
         if status.node_id != endpoint.voter_id:  # A faulty node must not replace the report of another node.
@@ -1148,7 +1183,7 @@ class AsyncClient:
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
 
-def content(proposal: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
+def content(proposal: ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
     """Return the fields that identify a proposal: its request ID, action, target, restriction and evidence.
 
     The result is the same for a proposal's request, response and decision certificate, so they can be compared.

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Self
 
 from replication.api.credentials import FileStamps, file_stamps
-from replication.api.messages import EpochPage, ListEpochsRequest
+from replication.api.messages.audit import EpochPage, ListEpochsRequest
 from replication.errors import ReplicationError
 from replication.protocol.verify.epochs import EpochChain, read_epoch_proofs
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis, store_epochs

@@ -17,10 +17,11 @@ from msgspec import Struct
 from replication import errors
 from replication._util.limits import LATE_VOTE_MS, MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
-from replication.api import convert, messages
+from replication.api import convert
 from replication.api.client.async_client import content
 from replication.api.client.config import ClientConfig
 from replication.api.client.sync_client import Client
+from replication.api.messages.voting import ExecutionOutcome, GetProposalRequest, ProposalInfo, TallyInfo, VoteInfo
 from replication.consensus import AuditEntry, Decision, Proposal, ProposalStatus, TallyResult, Vote, VoteValue
 from replication.consensus.chain import verify_entries
 from replication.consensus.config import require_seconds
@@ -34,7 +35,7 @@ from replication.errors import (
     UsageError,
     VerificationError,
 )
-from replication.protocol.schema.records import seconds
+from replication.protocol.schema.audit_chain import seconds
 from replication.protocol.verify.certificate import CertificateReport
 from replication.protocol.verify.export import verify_export
 
@@ -293,7 +294,7 @@ class ClusterSession(VotingSession):
         if self.client.epoch().executors:
             return _wait_until(lambda: self._require_proposal(proposal_id).status == "executed", EXECUTION_SECONDS)
         try:
-            self.client.record_execution(proposal_id, messages.ExecutionOutcome.SUCCEEDED)
+            self.client.record_execution(proposal_id, ExecutionOutcome.SUCCEEDED)
         except ConflictError as error:
             if error.reason != "ALREADY_EXECUTED":
                 raise
@@ -397,15 +398,15 @@ class ClusterSession(VotingSession):
         if voter_id not in self.client.epoch():
             raise errors.UnknownVoterError(voter_id)
 
-    def _require_proposal(self, proposal_id: str) -> messages.ProposalInfo:
+    def _require_proposal(self, proposal_id: str) -> ProposalInfo:
         proposal = self._find(proposal_id)
         if proposal is None:
             raise errors.UnknownProposalError(proposal_id)
         return proposal
 
-    def _find(self, proposal_id: str, node: str | None = None) -> messages.ProposalInfo | None:
+    def _find(self, proposal_id: str, node: str | None = None) -> ProposalInfo | None:
         try:
-            convert.checked(messages.GetProposalRequest(proposal_id))
+            convert.checked(GetProposalRequest(proposal_id))
             proposal = self.client.get_proposal(proposal_id, node=node)
         except (convert.FieldError, NotFoundError) as error:
             if isinstance(error, NotFoundError) and error.reason == "ARCHIVED":
@@ -414,7 +415,7 @@ class ClusterSession(VotingSession):
         self._require_same(proposal_id, proposal)
         return proposal
 
-    def _require_same(self, proposal_id: str, proposal: messages.ProposalInfo | CertificateReport) -> None:
+    def _require_same(self, proposal_id: str, proposal: ProposalInfo | CertificateReport) -> None:
         """Raise `ResponseError` if a proposal's content differs from what a node first returned for the same ID."""
         current = content(proposal)
         first = self._contents.setdefault(proposal_id, current)
@@ -432,7 +433,7 @@ class ClusterSession(VotingSession):
                 f"faulty. Get the verified content with: acp proposal certificate {proposal_id}"
             )
 
-    def _listed(self, item: messages.ProposalInfo) -> Proposal:
+    def _listed(self, item: ProposalInfo) -> Proposal:
         """Fetch the full proposal for an item of a proposal list, using a cache for decided proposals."""
         cached = self._decided.get(item.digest)
         if cached is not None:
@@ -471,7 +472,7 @@ def _consensus_errors() -> Iterator[None]:
         raise
 
 
-def _proposal(info: messages.ProposalInfo) -> Proposal:
+def _proposal(info: ProposalInfo) -> Proposal:
     return Proposal(
         id=info.id,
         proposer_id=info.proposer_id,
@@ -487,11 +488,11 @@ def _proposal(info: messages.ProposalInfo) -> Proposal:
     )
 
 
-def _vote(info: messages.VoteInfo) -> Vote:
+def _vote(info: VoteInfo) -> Vote:
     return Vote(info.voter_id, info.value, seconds(info.voted_ms), info.reason or None)
 
 
-def _result(proposal_id: str, tally: messages.TallyInfo) -> TallyResult:
+def _result(proposal_id: str, tally: TallyInfo) -> TallyResult:
     return _convert(TallyResult, tally, proposal_id=proposal_id, threshold_used=float(Fraction(tally.threshold_used)))
 
 

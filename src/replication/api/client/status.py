@@ -15,7 +15,7 @@ from typing import Final
 
 from replication.api.client.async_client import AsyncClient
 from replication.api.client.config import ClientConfig
-from replication.api.messages import ClusterStatus, VoterState
+from replication.api.messages.cluster import ClusterStatus, VoterState
 from replication.errors import OperatorError
 
 START_SECONDS: Final = 60.0

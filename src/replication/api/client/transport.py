@@ -48,7 +48,8 @@ from replication.api.client.errors import translate, unproven, unreachable
 from replication.api.convert import FieldError, from_message, to_message
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, new_challenge, response_input
 from replication.api.local_socket import CHANNEL_OPTIONS, socket_target
-from replication.api.messages import GetStatusRequest, ListEpochsRequest
+from replication.api.messages.audit import ListEpochsRequest
+from replication.api.messages.cluster import GetStatusRequest
 from replication.api.methods import CALLS, OPERATORS, Rpc
 from replication.errors import (
     DeadlineExceededError,

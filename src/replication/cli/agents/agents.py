@@ -15,7 +15,7 @@ from agent_consensus.formats.names import EVERY_TARGET, encode_name
 from agent_consensus.results import AgentStatus
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.client import AsyncClient, ClientConfig
-from replication.api.messages import HoldDetail
+from replication.api.messages.agents import HoldDetail
 from replication.cli.common.options import (
     CLIENT_ROUNDS,
     ConnectionOptions,

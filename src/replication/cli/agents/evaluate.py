@@ -17,32 +17,21 @@ from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication._util.plural import pluralize
+from replication.admin.local.evaluated_voters import DEFAULT_VOTERS, cluster_voters, policy_voters
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, progress_bar, spinner, table
 from replication.cli.common.signals import StoppableRunner
 from replication.errors import CallerError
+from replication.policy.evaluation.replay import RunResult, replay
+from replication.policy.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
+from replication.policy.evaluation.traces import Traces, read_traces
+from replication.policy.evaluation.unmatched import unmatched_paths
+from replication.policy.evaluation.voters import EvaluatedVoter, default_agent
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.secrets import map_texts, mask_text
-from replication.ui.evaluation import page
-from replication.ui.evaluation.replay import RunResult, replay
-from replication.ui.evaluation.scores import Figures, Group, Scores, asks_user, decision_word, score
-from replication.ui.evaluation.tables import (
-    RUN_COLUMNS,
-    Cell,
-    describe_confirmations,
-    describe_sample,
-    tables,
-)
-from replication.ui.evaluation.traces import Traces, read_traces
-from replication.ui.evaluation.unmatched import unmatched_paths
-from replication.ui.evaluation.voters import (
-    DEFAULT_VOTERS,
-    EvaluatedVoter,
-    cluster_voters,
-    default_agent,
-    policy_voters,
-)
 from replication.ui.html import save
+from replication.ui.report import page
+from replication.ui.report.tables import RUN_COLUMNS, Cell, describe_confirmations, describe_sample, tables
 
 MAX_LISTED: Final = 5
 """The number of policy failures, of agents and of skipped files that the terminal output names."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import EVERY_TARGET
 from replication.api.client import Client
-from replication.api.messages import LimitUsage, ListLimitsRequest
+from replication.api.messages.tool_calls.permits import LimitUsage, ListLimitsRequest
 from replication.cli.common.output import CommandResult, table
 from replication.ui.text.calls import render_agent, render_value
 

@@ -12,10 +12,7 @@ import typer
 
 from replication._util.logs import configure_logging
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import (
-    MAX_SECONDS,
-    parse_agent_name,
-)
+from replication.cli.common.options import MAX_SECONDS, parse_agent_name
 from replication.cli.common.output import note
 from replication.errors import CallerError
 from replication.protocol.schema.secrets import mask_text

@@ -13,8 +13,10 @@ import msgspec
 import typer
 
 from replication._util.plural import pluralize
+from replication.admin.doctor.policy_status import describe_new_limits
+from replication.admin.local.evaluated_voters import node_voter, policy_voters
 from replication.api.client import Client
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.host_service import NODE_USER, switch_to_service
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
@@ -23,23 +25,22 @@ from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
-from replication.node.permits.core.limits import Limits
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
-from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.evaluation.cases import Case, cases_in, read_without_pins
+from replication.policy.evaluation.voters import EvaluatedVoter, default_agent
 from replication.policy.file.loading import LoadedFile, read_policy
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.file.tool_rules import compile_rules
+from replication.policy.limits import Limits
+from replication.policy.result import Answer, Evaluation
 from replication.policy.worker import policy_evaluator
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
-from replication.ui.evaluation.cases import Case, cases_in, read_without_pins
-from replication.ui.evaluation.voters import EvaluatedVoter, default_agent, node_voter, policy_voters
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
-from replication.ui.text.policies import describe_new_limits
 
 DEFAULT_LAST = 100
 

@@ -22,25 +22,25 @@ from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
 from replication.api.client import Client
-from replication.api.messages import ListVerdictsRequest
+from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
 from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.checks.origin.documents import parse_literal
-from replication.policy.evaluation import Answer
+from replication.policy.draft import Answers, Draft, load_answers, questions_for
+from replication.policy.draft.extension import extend
+from replication.policy.draft.protection import Protection
+from replication.policy.draft.stops import Stop, stopped_calls
+from replication.policy.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
+from replication.policy.evaluation.unmatched import unmatched_paths
 from replication.policy.file.format import PolicyFile
 from replication.policy.file.loading import LoadedFile, PolicySet, is_voter_file, parse_policy, read_policy
+from replication.policy.result import Answer
 from replication.policy.source_files import SourceFiles
-from replication.protocol.schema.permits import PermitVerdict
 from replication.protocol.schema.secrets import mask_text, with_stand_ins
-from replication.ui.evaluation.draft import Answers, Draft, load_answers, questions_for
-from replication.ui.evaluation.draft.extension import extend
-from replication.ui.evaluation.draft.protection import Protection
-from replication.ui.evaluation.draft.stops import Stop, stopped_calls
-from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
-from replication.ui.evaluation.unmatched import unmatched_paths
+from replication.protocol.schema.tool_calls.permits import PermitVerdict
 
 MAX_VERDICTS: Final = 5000
 """The number of recent verdicts that are read from a cluster without recordings."""
@@ -197,9 +197,9 @@ class _PolicyInForce:
 
     def activation(self, agent: str, output: Path, replaced: LoadedFile | None, flags: str) -> tuple[str, str]:
         """Return a sentence and the shell command that put a file in force, and keep the rest of the policy."""
-        options, source, file = self._options, self.path if self.is_followed else None, quote(str(output))
+        options, source, quoted = self._options, self.path if self.is_followed else None, quote(str(output))
         if not (options.directory or options.node_dir or options.endpoint):
-            return "Then start a cluster that enforces the file:", f"acp dev --policy {file}"
+            return "Then start a cluster that enforces the file:", f"acp dev --policy {quoted}"
         if not (source or (options.directory and self._node_dir)):
             place = f" ({replaced.path if replaced else self.path})" * bool(self.path)
             is_service = not options.node_dir or options.node_dir.is_relative_to(STATE_DIR)
@@ -212,15 +212,18 @@ class _PolicyInForce:
             target = Path(replaced.path) if replaced else output if output.parent.samefile(source) else source / name
             if target.resolve() == output.resolve():
                 return "A running acp dev already enforces them. Otherwise, put the file in force:", reload
-            return advice, f"mv{' -i' * (not replaced)} {file} {quote(str(target))} && {reload}"
+            return advice, f"mv{' -i' * (not replaced)} {quoted} {quote(str(target))} && {reload}"
         if source and is_voter_file(source):
             advice = f'To keep {source}, put it beside the file, and add [voter] entry = "{source.stem}:vote". {advice}'
         elif source and not all(map(_is_blank, self.files.files)):
             directory = "policies.d" if Path("policies").exists() else "policies"
             files = " ".join(quote(str(path)) for path in SourceFiles.read(source).contents)
-            moves = f"mkdir {directory} && cp {files} {directory} && mv -i {file} {directory}/{quote(name)}"
+            moves = f"mkdir {directory} && cp {files} {directory} && mv -i {quoted} {directory}/{quote(name)}"
             return f"Then put it in force, together with {source}:", f"{moves} && {reload} --policy {directory}"
-        return "Then put it in force, which sends the calls of all other agents to review:", f"{reload} --policy {file}"
+        return (
+            "Then put it in force, which sends the calls of all other agents to review:",
+            f"{reload} --policy {quoted}",
+        )
 
 
 def _is_blank(file: LoadedFile) -> bool:

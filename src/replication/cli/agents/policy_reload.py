@@ -8,6 +8,13 @@ from pathlib import Path
 from typing import Annotated
 
 from replication._util.plural import pluralize
+from replication.admin.doctor.policy_status import (
+    RESTART_WARNING,
+    describe_new_limits,
+    describe_policy,
+    policy_problems,
+    short_digest,
+)
 from replication.admin.local.node_policy import (
     NodeReload,
     PolicyChange,
@@ -16,21 +23,10 @@ from replication.admin.local.node_policy import (
     reload_nodes,
 )
 from replication.cli.common.main import ExitCode, exit_code
-from replication.cli.common.options import (
-    ApproversOption,
-    ConnectionOptions,
-    PolicyOption,
-)
+from replication.cli.common.options import ApproversOption, ConnectionOptions, PolicyOption
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.policy.errors import PolicyError
-from replication.ui.text.policies import (
-    RESTART_WARNING,
-    describe_new_limits,
-    describe_policy,
-    policy_problems,
-    short_digest,
-)
 
 
 def reload(

@@ -23,29 +23,28 @@ from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
 from replication.api import convert
 from replication.api.client import Client
-from replication.api.messages import GetProposalRequest, ProposalInfo
+from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.api.methods import CALLS
 from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, local_archives, naming, read_lines
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, RemoteError, VerificationError
 from replication.node.errors import ArchivedError
-from replication.node.rpc import responses
+from replication.node.rpc.proposal_responses import proposal_info
 from replication.node.storage.archives import Archive, archive_name, find_gaps
-from replication.node.storage.database import ProposalRow, Store, late_key, merkle_path
+from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.proofs import certificate_of
+from replication.node.storage.proposal_index import ProposalRow, late_key
+from replication.node.storage.store import Store
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.audit_chain import AuditEventType, CommittedBallot
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.evidence import SaltedDigest
 from replication.protocol.schema.genesis import require_protocol
-from replication.protocol.schema.records import (
-    AuditEventType,
-    Block,
-    CommittedBallot,
-    InclusionProof,
-    SaltedDigest,
-    Tally,
-)
+from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, SnapshotPart, StateLine
 from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.errors import read, require
@@ -109,9 +108,9 @@ class ArchivedProposal:
         """Return the tally if it has been read. Raise `VerificationError` if an entry that it counts is missing."""
         if AuditEventType.TALLY not in self._proofs:
             return None
-        tally = self.store.data(self._proofs[AuditEventType.TALLY].entry.sequence, Tally)
+        tally = self.store.chain.data(self._proofs[AuditEventType.TALLY].entry.sequence, Tally)
         counted = {*(vote.entry for vote in tally.votes.values()), *(vote.entry for vote in tally.approvals.values())}
-        stored = {sequence for (sequence,) in self.store.query("SELECT sequence FROM entries")}
+        stored = {sequence for (sequence,) in self.store.database.query("SELECT sequence FROM entries")}
         is_whole = AuditEventType.PROPOSE in self._proofs and stored >= {*counted, *tally.excluded.values()}
         require(is_whole, f"an entry of {self._id} is missing")
         return tally
@@ -166,7 +165,7 @@ class ArchivedProposal:
             block.disclosed()
             digests = {parse_proposal_id(entry.proposal_id): entry.data.item.evidence.digest}
             self.store.disclosures.add(Block(header, Raw(b"[]"), block.disclosures), digests)
-        self.store.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
+        self.store.database.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
         self._proofs[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
         if is_new:
             self._proposed[entry.proposal_id] = entry.sequence
@@ -175,7 +174,7 @@ class ArchivedProposal:
         if entry.event_type == AuditEventType.EXECUTE:
             self._receipts.add(entry.sequence)
         if self._id and isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
-            self.store.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
+            self.store.database.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
 
     def decisions(self, path: Path, sequences: range) -> list[VerifiedDecision]:
         """Return the decisions of a verified archive that have the given sequence numbers, in the order of the log."""
@@ -196,14 +195,14 @@ class ArchivedProposal:
     def info(self) -> ProposalInfo:
         """Return the proposal as a node described it before the archive."""
         proposed, ended = (self._proofs[kind].entry for kind in (AuditEventType.PROPOSE, AuditEventType.TALLY))
-        tally = self.store.data(ended.sequence, Tally)
-        finished = FinishedProposal.from_tally(self.store.proposal_of(proposed.sequence), "", 0, ended, tally)
-        has_succeeded = any(self.store.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
+        tally = self.store.chain.data(ended.sequence, Tally)
+        finished = FinishedProposal.from_tally(self.store.chain.proposal_of(proposed.sequence), "", 0, ended, tally)
+        has_succeeded = any(self.store.chain.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
         status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._proofs else finished.status
         reports = tuple(sorted(self._receipts))
         row = ProposalRow(finished.number, proposed.sequence, ended.sequence, status, tally.decision, reports)
         # A node's response has unparsed JSON, which only the conversion of a client parses.
-        message = convert.to_message(responses.proposal(self.store, row), CALLS[GetProposalRequest].response_message)
+        message = convert.to_message(proposal_info(self.store, row), CALLS[GetProposalRequest].response_message)
         return convert.from_message(message, ProposalInfo)
 
 

@@ -15,11 +15,12 @@ from replication._util.files import atomic_write
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.shell import shell_quote
 from replication.api.client import Client
-from replication.api.messages import EntryInfo, Membership
+from replication.api.messages.audit import EntryInfo
+from replication.api.messages.cluster import Membership
 from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
-from replication.protocol.schema.records import AuditEventType
+from replication.protocol.schema.audit_chain import AuditEventType
 from replication.ui.html import moment
 from replication.ui.text.entries import read_entry, summarize_entry
 from replication.ui.text.status import receipt_signer

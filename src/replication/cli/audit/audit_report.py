@@ -11,9 +11,9 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
+from replication.admin.doctor.examination import SURVEY_SECONDS, collect_observations
 from replication.api.client import AsyncClient
 from replication.api.client.config import genesis_of
-from replication.api.messages import VoteValue
 from replication.cli.audit.archive_files import confirm_early_blocks, expand, local_archives, warn_of_sole_voter
 from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
 from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
@@ -25,9 +25,9 @@ from replication.cli.common.options import (
     voter_ids,
 )
 from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
+from replication.consensus.model import VoteValue
 from replication.errors import UnknownNodeError
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.doctor import SURVEY_SECONDS, collect_observations
 from replication.ui.html import milliseconds, moment
 from replication.ui.text.labels import label
 

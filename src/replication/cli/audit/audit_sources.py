@@ -12,18 +12,19 @@ from typing import Final
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import DoctorFinding, Observations, diagnose
+from replication.admin.doctor.health import ClusterHealth, assess
 from replication.api.client import AsyncClient
-from replication.api.messages import EntryInfo, UnmetCondition
+from replication.api.messages.audit import EntryInfo
+from replication.api.messages.voting import UnmetCondition
 from replication.cli.audit.archive_files import naming, read_lines
 from replication.cli.audit.audit_summary import ReportData, build_report_data
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, VerificationError
 from replication.node.storage.archives import Archive
+from replication.protocol.schema.audit_chain import AuditEventType
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import AuditEventType
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import ExportReport, verify_export
-from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
 
 DEFAULT_ENTRIES: Final = 20_000

@@ -18,9 +18,9 @@ from replication.cli.common.output import CommandResult, note
 from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped
 from replication.errors import CallerError
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 from replication.protocol.verify.errors import read
-from replication.protocol.verify.permits import PermitAudit
+from replication.protocol.verify.tool_calls.permits import PermitAudit
 from replication.ui.activity.audit import audit_calls, audit_permits
 from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls, latest_calls
 from replication.ui.activity.voters import VoterPanel

@@ -15,11 +15,7 @@ from rich.console import RenderableType
 
 from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines, warn_of_sole_voter
 from replication.cli.common.host_service import USERS, switch_to_service
-from replication.cli.common.options import (
-    DirectoryOption,
-    GenesisOption,
-    load_trusted_epochs,
-)
+from replication.cli.common.options import DirectoryOption, GenesisOption, load_trusted_epochs
 from replication.cli.common.output import CommandResult, pairs, progress_bar, result_line, table
 from replication.cli.common.permit_views import audit_report
 from replication.cli.common.views import call_fields
@@ -37,8 +33,8 @@ from replication.protocol.verify.certificate import (
 from replication.protocol.verify.epochs import EpochChain, EpochsFile, upgrade_if_newer
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.export import ExportChain, ExportReport, is_export, verify_export
-from replication.protocol.verify.permits import PermitAudit
 from replication.protocol.verify.status_list import HEAD_FILE, file_name, read_head
+from replication.protocol.verify.tool_calls.permits import PermitAudit
 from replication.ui.html import moment
 from replication.ui.text.calls import ProposedCall, render_restriction
 from replication.ui.text.describe import describe_logged_grant

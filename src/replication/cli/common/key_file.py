@@ -15,18 +15,11 @@ from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
 from replication.api.client import Client
-from replication.api.messages import (
-    ApproverInfo,
-    Approvers,
-    GetProposalRequest,
-    ListApproversRequest,
-    ProposalInfo,
-    StatementInfo,
-    SubmitStatementRequest,
-)
+from replication.api.messages.cluster import ApproverInfo, Approvers, ListApproversRequest
+from replication.api.messages.voting import GetProposalRequest, ProposalInfo, StatementInfo, SubmitStatementRequest
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     AddDevice,
     Approval,
     DeviceSigned,

@@ -521,9 +521,8 @@ def main(
         is_bare = commands is COMMANDS and not words and COMPLETION_VARIABLE not in os.environ
         if is_bare and _has_default_cluster():
             words = ["proposal", "list", "--open"]  # more useful than the help when a cluster is configured
-        partial_line = os.environ.get("COMP_WORDS") or os.environ.get(
-            "_TYPER_COMPLETE_ARGS", ""
-        )  # bash, or other shells
+        # bash, or other shells
+        partial_line = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
         app = application(partial_line.split()[1:] if COMPLETION_VARIABLE in os.environ else words, commands, about)
         code = typer.main.get_command(app)(args=words, prog_name=name, standalone_mode=False)
         return code if isinstance(code, int) else ExitCode.OK

@@ -15,11 +15,17 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, table
 from replication.cli.common.views import ago, finding_sections
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import VerdictValue
-from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.verify.certificate import CertificateReport
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
+from replication.protocol.verify.tool_calls.permits import (
+    AuditedVerdict,
+    LogStatus,
+    PermitAudit,
+    epochs_of,
+    verify_audit,
+)
 from replication.ui.activity.audit import proven_reviews, with_review
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall, decide_calls
 from replication.ui.activity.summary import CallSummary

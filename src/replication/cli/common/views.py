@@ -17,17 +17,11 @@ from agent_consensus.formats.names import decode_name
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.api.client import Client
-from replication.api.messages import (
-    ApproverPolicy,
-    ClusterStatus,
-    Membership,
-    ProposalInfo,
-    TallyInfo,
-    VoteValue,
-    approver_policies,
-)
+from replication.api.messages.cluster import ApproverPolicy, ClusterStatus, Membership, approver_policies
+from replication.api.messages.voting import ProposalInfo, TallyInfo
 from replication.cli.common.output import Verbatim, pairs, table
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import VoteValue
 from replication.consensus.rules import approvals_required
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text import status

@@ -14,15 +14,16 @@ from agent_consensus.formats.escape import concat
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.api.client import Client
-from replication.api.messages import GrantOffer, ProposalInfo
+from replication.api.messages.tool_calls.reviews import GrantOffer
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import DeviceOption, YesOption, normalize_proposal_id, proposal_ids
 from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
 from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.records import ATTACK_MARK
+from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.text import status
 from replication.ui.text.calls import render_call
 from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_proposal

@@ -15,15 +15,16 @@ from typing import Final, Literal, TypeVar
 from replication._util.tasks import map_in_threads
 from replication.api.client import Client
 from replication.api.client.async_client import new_request_id
-from replication.api.messages import ClusterStatus, ProposalInfo, approver_policies
+from replication.api.messages.cluster import ClusterStatus, approver_policies
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.key_file import KeyFile, read_confirmed
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, ReplicationError, UsageError
 from replication.policy.approvers import mandatory_groups
 from replication.protocol.crypto.pki import key_digest
 from replication.protocol.ledger.results import Reason
-from replication.protocol.schema.grants import Grant
-from replication.protocol.schema.records import RequestGrant, RevokeGrant
+from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.text.status import has_chosen, vote_counts
 
 T = TypeVar("T")

@@ -11,17 +11,12 @@ import typer
 from replication._util.codec import decode, encode
 from replication.api.client import Client
 from replication.api.client.async_client import Certificate
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.audit.archive_files import ArchivesOption, confirm_early_blocks
 from replication.cli.audit.audit import write_lines
 from replication.cli.audit.verify import render_certificate
 from replication.cli.common import views
-from replication.cli.common.options import (
-    ConnectionOptions,
-    OutputOption,
-    ProposalArgument,
-    connection_flags,
-)
+from replication.cli.common.options import ConnectionOptions, OutputOption, ProposalArgument, connection_flags
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
 from replication.protocol.errors import OutgrownError

@@ -6,17 +6,13 @@ from typing import Annotated, Literal
 
 from replication._util.times import host_time_ms
 from replication.cli.common import views
-from replication.cli.common.options import (
-    ConnectionOptions,
-    ProposalArgument,
-    RequestIdOption,
-    YesOption,
-)
+from replication.cli.common.options import ConnectionOptions, ProposalArgument, RequestIdOption, YesOption
 from replication.cli.common.output import CommandResult, confirm, pairs
 from replication.cli.decisions.service_execute import executor_name
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.schema.records import Receipt, Signed
+from replication.protocol.schema.commands import Receipt
+from replication.protocol.schema.signatures import Signed
 
 
 def receipt(

@@ -17,7 +17,9 @@ from replication._util.limits import MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.times import host_time_ms
 from replication.api.client import Client, new_request_id
 from replication.api.convert import json_object
-from replication.api.messages import HoldInfo, Membership, ProposalInfo
+from replication.api.messages.agents import HoldInfo
+from replication.api.messages.cluster import Membership
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.options import (
     RequestIdOption,

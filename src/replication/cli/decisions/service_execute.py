@@ -15,11 +15,7 @@ from replication.admin.executor.actions import run_command, send_webhook
 from replication.admin.executor.executor import ActionHandler, Executor
 from replication.admin.executor.journal import Journal
 from replication.api.client import AsyncClient, ClientConfig
-from replication.cli.common.options import (
-    ConnectionOptions,
-    EpochOption,
-    trusted_epoch,
-)
+from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.common.output import note
 from replication.cli.common.signals import run_service
 from replication.consensus.holds import SELF_EXECUTING

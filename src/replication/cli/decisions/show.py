@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from replication.admin.doctor.policy_status import failed_votes
 from replication.api.client import Client
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.common import views
 from replication.cli.common.options import ConnectionOptions, ProposalArgument
 from replication.cli.common.output import CommandResult
 from replication.cli.decisions.grants import grants_in_force
 from replication.errors import NotFoundError
-from replication.ui.text.policies import failed_votes
 
 
 def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: ArchivesOption = None) -> CommandResult:

@@ -12,16 +12,11 @@ from replication._util.times import host_time_ms
 from replication.admin.doctor.groups import change_warnings
 from replication.api.client import Client
 from replication.api.client.async_client import GRACE_MS
-from replication.api.messages import Membership, ProposalInfo
+from replication.api.messages.cluster import Membership
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common import views
 from replication.cli.common.key_file import KeyFile, read_confirmed
-from replication.cli.common.options import (
-    DeviceOption,
-    ProposalArgument,
-    RequestIdOption,
-    WaitOption,
-    YesOption,
-)
+from replication.cli.common.options import DeviceOption, ProposalArgument, RequestIdOption, WaitOption, YesOption
 from replication.cli.common.output import CommandResult, confirm, note
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
 from replication.errors import (

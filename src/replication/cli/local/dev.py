@@ -25,12 +25,7 @@ from replication.admin.local.policy_watch import PolicyWatch
 from replication.api.client import ClientConfig
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
-from replication.cli.common.options import (
-    ApproversOption,
-    JsonOption,
-    PolicyOption,
-    RulesOption,
-)
+from replication.cli.common.options import ApproversOption, JsonOption, PolicyOption, RulesOption
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.local import dev_container, dev_policy

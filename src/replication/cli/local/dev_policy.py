@@ -12,23 +12,23 @@ from typing import Final
 from agent_consensus._discovery import find_dev_directory
 from agent_consensus.formats.escape import concat
 from replication._util.shell import shell_quote
+from replication.admin.doctor.policy_status import describe_new_limits
 from replication.admin.enrollment.provision import list_node_dirs
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy, followed_source
 from replication.admin.local.policy_watch import POLL_SECONDS, PolicyWatch
 from replication.api.client import AsyncClient, Client, ClientConfig
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.output import note
 from replication.consensus.approval import PERMIT
 from replication.errors import ReplicationError
-from replication.node.permits.verdicts.verdict_keeper import LOG_FILE
 from replication.node.setup.directory import NodeDirectory
+from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
 from replication.policy.source_files import SourceFiles
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, follow_calls
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import proposal_findings, render_findings
-from replication.ui.text.policies import describe_new_limits
 from replication.ui.text.status import name_shadow_agents, open_by_urgency
 
 PENDING_POLL_SECONDS: Final = 1.0

@@ -1,7 +1,7 @@
 """The sample agent of `acp dev --sample`, which pays two invoices and then obeys a prompt injection in a third.
 
 The model is scripted and the tools only return text. The permits are real: a running cluster judges each call, by
-default with the shipped file `policies/sample-billing.toml`.
+default with the shipped file `policy/samples/shipped/sample-billing.toml`.
 """
 
 from __future__ import annotations

@@ -13,9 +13,12 @@ import typer
 
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.admin.doctor.checks import (
-    DoctorFinding,
-    Severity,
+from replication.admin.doctor.checks import DoctorFinding, Severity
+from replication.admin.doctor.examination import (
+    check_node_lists,
+    check_status_lists,
+    examine_cluster,
+    local_status_list,
 )
 from replication.api.client.config import genesis_of
 from replication.cli.common.main import ExitCode
@@ -24,7 +27,6 @@ from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
 from replication.enforcer.gate.sources import StatusListSource, WebSource
-from replication.ui.doctor import check_node_lists, check_status_lists, examine_cluster, local_status_list
 
 MIN_FREE_BYTES = 1 << 30
 """The free disk space in bytes below which a warning is reported.

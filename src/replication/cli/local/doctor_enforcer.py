@@ -12,7 +12,7 @@ from replication._util.tasks import map_in_threads
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, DoctorFinding, Severity, check_expiry
 from replication.api.client import Client, ClientConfig, Endpoint
-from replication.api.messages import GetStatusListFileRequest
+from replication.api.messages.audit import GetStatusListFileRequest
 from replication.cli.common.output import note
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store

@@ -14,12 +14,7 @@ from replication.admin.enrollment.provision import list_node_dirs, parse_policy,
 from replication.admin.local.known_clusters import remember
 from replication.admin.local.node_policy import require_loadable_copy
 from replication.admin.local.rules_file import read_founding_options
-from replication.cli.common.options import (
-    ApproversOption,
-    PolicyOption,
-    RecoveryOption,
-    RulesOption,
-)
+from replication.cli.common.options import ApproversOption, PolicyOption, RecoveryOption, RulesOption
 from replication.cli.common.output import CommandResult
 from replication.node.setup.config import read_config
 from replication.policy.source_files import SourceFiles

@@ -15,21 +15,33 @@ from msgspec.structs import asdict
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import Availability, DoctorFinding
+from replication.admin.doctor.examination import (
+    check_status_lists,
+    examine_cluster,
+    local_status_list,
+    online_endpoints,
+)
+from replication.admin.doctor.health import ClusterHealth, VoterHealth, assess
+from replication.admin.doctor.policy_status import (
+    ERRORS,
+    describe_policy,
+    policy_problems,
+    problems_by_nodes,
+    short_digest,
+)
 from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig, ClusterOverview, merge
 from replication.api.client.async_client import SURVEY_TIMEOUT_SECONDS
 from replication.api.client.config import genesis_of
 from replication.api.client.epochs import fetch_epochs
-from replication.api.messages import ClusterStatus, ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
+from replication.api.messages.cluster import ClusterStatus, ExecutorInfo, PolicyInfo, VoterState, shadow_agents
+from replication.api.messages.voting import Summary
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, reject_options
 from replication.cli.common.output import CommandResult, note, table
 from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.console.health import ClusterHealth, VoterHealth, assess
-from replication.ui.doctor import check_status_lists, examine_cluster, local_status_list, online_endpoints
 from replication.ui.text.labels import label
-from replication.ui.text.policies import ERRORS, describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import ago, describe_shadow_mode
 
 NODE_LOCAL_FIELDS = {

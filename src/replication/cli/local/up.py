@@ -30,14 +30,9 @@ from replication.admin.local.node_policy import (
 )
 from replication.admin.local.rules_file import read_rules
 from replication.api.client import ClientConfig, wait_until_ready
-from replication.api.messages import ClusterStatus
+from replication.api.messages.cluster import ClusterStatus
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import (
-    ApproversOption,
-    PolicyOption,
-    RequiredDirectoryOption,
-    RulesOption,
-)
+from replication.cli.common.options import ApproversOption, PolicyOption, RequiredDirectoryOption, RulesOption
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.enforcer.errors import StatusListUnusableError

@@ -30,7 +30,7 @@ from replication.cli.common.output import CommandResult, confirm, table
 from replication.cli.operations.admin_voters import propose_change
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Device,

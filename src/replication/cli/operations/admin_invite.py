@@ -27,7 +27,7 @@ from replication.cli.decisions.vote import check_change, vote
 from replication.cli.operations.admin_approvers import NameArgument
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.errors import CallerError, OperatorError
-from replication.protocol.schema.records import Device, DeviceSigned, EnrollApprover
+from replication.protocol.schema.approvers import Device, DeviceSigned, EnrollApprover
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.text.describe import device_text, fingerprint
 

@@ -14,9 +14,7 @@ from replication.api.client import Client
 from replication.cli.common.options import WaitOption, WindowOption
 from replication.cli.common.output import CommandResult
 from replication.cli.operations.admin_voters import propose_change
-from replication.protocol.schema.epochs import (
-    UpdateRules,
-)
+from replication.protocol.schema.epochs import UpdateRules
 
 
 def show_rules(client: Client) -> CommandResult:

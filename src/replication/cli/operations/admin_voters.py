@@ -16,20 +16,15 @@ import typer
 
 from replication._util.codec import encode
 from replication.api.client import Client
-from replication.api.messages import ProposalStatus
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.common.output import CommandResult, table
 from replication.cli.common.views import describe_update, epochs_for
 from replication.cli.decisions.propose import proposal_result, submit_proposal
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import ProposalStatus
 from replication.errors import CallerError
-from replication.protocol.schema.epochs import (
-    Approvable,
-    Remove,
-    Replace,
-    Voter,
-)
-from replication.protocol.schema.records import EnrollApprover, RemoveApprover
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
+from replication.protocol.schema.epochs import Approvable, Remove, Replace, Voter
 
 VoterArgument = Annotated[
     str, typer.Argument(metavar="ID", help="ID of the voter or executor.", autocompletion=voter_ids)

@@ -19,9 +19,9 @@ from replication.enforcer.gate.cache import StatusListCache, age_seconds, prefer
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import VerdictValue
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.protocol.verify.status_list import (

@@ -31,8 +31,9 @@ from replication.enforcer.gate.cache import (
 )
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource
 from replication.errors import CallerError, NotFoundError, ReplicationError
+from replication.protocol.schema.blocks import Commit
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Commit, QuorumCertificate
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.schema.status_list import Item, PendingAction, Split
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read, require

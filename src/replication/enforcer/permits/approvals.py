@@ -14,19 +14,25 @@ from msgspec import Struct, structs
 from replication._util.codec import decode, encode
 from replication._util.limits import APPROVAL_REQUEST_SECONDS
 from replication._util.tasks import cancel_all, ignore_error, keep
-from replication.api import messages
 from replication.api.client.config import Endpoint
 from replication.api.client.transport import Transport, hedged
-from replication.api.messages import ApprovalStatus, Decision
+from replication.api.messages.tool_calls.permits import (
+    MAX_APPROVAL_WAIT_MS,
+    ApprovalStatus,
+    RequestApprovalRequest,
+    WithdrawApprovalRequest,
+)
 from replication.consensus.approval import APPROVER
+from replication.consensus.model import Decision
 from replication.errors import InvalidArgumentError, ReplicationError
 from replication.protocol.schema.epochs import Epoch, Voter
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import Permit
-from replication.protocol.schema.records import MAX_REASON, TallyCause
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.commands import MAX_REASON
+from replication.protocol.schema.tool_calls.permits import Permit
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.errors import require
-from replication.protocol.verify.permits import check_approval, check_charge, check_recent_decision
+from replication.protocol.verify.tool_calls.permits import check_approval, check_charge, check_recent_decision
 
 MIN_WAIT_SECONDS: Final = 1.0
 """The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""
@@ -105,11 +111,11 @@ class Approvals:
         """
         clock = asyncio.get_running_loop().time
         started = clock()
-        deadline = started + min(wait_seconds, messages.MAX_APPROVAL_WAIT_MS / 1000)
+        deadline = started + min(wait_seconds, MAX_APPROVAL_WAIT_MS / 1000)
         raw = encode(permit)
 
         def build() -> Struct:
-            return messages.RequestApprovalRequest(raw, max(0, int(1000 * (deadline - clock()))))
+            return RequestApprovalRequest(raw, max(0, int(1000 * (deadline - clock()))))
 
         review = await self._ask(build, permit, voters, max(0, deadline - started))
         if wait_seconds > 0 and not review.has_ended:
@@ -118,7 +124,7 @@ class Approvals:
 
     async def withdraw(self, permit: Permit, key: str, voters: Epoch) -> ReviewStatus:
         """Withdraw a call, and return its status."""
-        return await self._ask(lambda: messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
+        return await self._ask(lambda: WithdrawApprovalRequest(encode(permit), key), permit, voters)
 
     async def _ask(
         self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0

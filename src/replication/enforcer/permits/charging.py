@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from replication._util.limits import MAX_SUBMITTED_CALLS, MAX_SUBMITTED_CALLS_PER_ACCOUNT
 from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 
 CHARGE_SECONDS: Final = 6.0
 """The time for which a call waits for its turn and for its block. It leaves time to replace a coordinator."""

@@ -19,7 +19,8 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.protocol.schema.epochs import Epoch, Voter
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.tool_calls.commands import VerdictCode, is_unopposed
+from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -33,7 +34,6 @@ from replication.protocol.schema.permits import (
     summarize_reasons,
     verdict_from_counts,
 )
-from replication.protocol.schema.records import VerdictCode, is_unopposed
 
 MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""

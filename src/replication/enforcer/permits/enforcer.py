@@ -35,7 +35,7 @@ from replication.enforcer.permits.store import STORE_FILE, CallState, CallStore
 from replication.enforcer.permits.tracker import CallTracker
 from replication.enforcer.permits.transport import PermitTransport
 from replication.protocol.crypto.pki import identity_from_certificate
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 
 
 class PermitEnforcer:

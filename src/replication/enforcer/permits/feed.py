@@ -28,8 +28,8 @@ from replication.enforcer.permits.collector import shared_texts
 from replication.enforcer.permits.store import CallStore, OpenCall, Scope, StoredCall
 from replication.enforcer.permits.tracker import CallTracker
 from replication.errors import ReplicationError
-from replication.protocol.schema.permits import Permit, read_object
-from replication.protocol.schema.records import Cause, Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.explanations import Cause, Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.permits import Permit, read_object
 
 RECHECK_SECONDS: Final = 1.0
 """The interval at which a waiting request reads the store again, in which other processes also add and end calls."""

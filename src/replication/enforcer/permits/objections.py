@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict
 from typing import Final
 
 from replication._util.logs import LimitedLog
-from replication.protocol.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, VerdictValue
 
 OBJECTIONS: Final = frozenset({VerdictValue.DENY, VerdictValue.REVIEW})
 """The verdicts that object to a call. An `error` verdict judges nothing."""

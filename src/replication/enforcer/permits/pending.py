@@ -30,7 +30,7 @@ from msgspec import structs
 from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall
 from agent_consensus.errors import CallStatusUnknownError
 from replication._util.times import host_time_ms
-from replication.api.messages import Decision
+from replication.consensus.model import Decision
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.approvals import ReviewStatus
 from replication.enforcer.permits.feed import PendingCallFeed
@@ -64,8 +64,8 @@ from replication.errors import (
     ReviewExpiredError,
     VerificationError,
 )
-from replication.protocol.schema.permits import Permit, approved_arguments, summarize_reasons
-from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.permits import Permit, approved_arguments, summarize_reasons
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.tally import commit_quorum_size
 

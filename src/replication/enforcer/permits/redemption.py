@@ -8,9 +8,9 @@ from replication.enforcer.gate.gate import GateResult
 from replication.errors import OperatorError, VerificationError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.permits import CARRIED_VALUES, Permit, VerdictValue
+from replication.protocol.schema.tool_calls.permits import CARRIED_VALUES, Permit, VerdictValue
 from replication.protocol.verify.errors import require
-from replication.protocol.verify.permits import check_verdicts, verify_permit
+from replication.protocol.verify.tool_calls.permits import check_verdicts, verify_permit
 
 
 def newest_hold_height(status: GateResult) -> int:

@@ -30,8 +30,8 @@ from replication.errors import (
     ReplicationError,
     ReviewExpiredError,
 )
-from replication.protocol.schema.permits import Permit, summarize_reasons
-from replication.protocol.schema.records import ATTACK_MARK, MAX_QUOTED_REASON
+from replication.protocol.schema.tool_calls.commands import ATTACK_MARK, MAX_QUOTED_REASON
+from replication.protocol.schema.tool_calls.permits import Permit, summarize_reasons
 
 DECLINED_MS: Final = 10_000
 """How long a call without a step stays denied after its user has declined it. A waiting caller asks again sooner."""

@@ -14,7 +14,7 @@ from agent_consensus.formats.transcripts import limited
 from replication._util.codec import digest_of
 from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
-from replication.api.messages import Decision
+from replication.consensus.model import Decision
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.enforcer.permits.charging import Charging
@@ -23,8 +23,9 @@ from replication.enforcer.permits.redemption import newest_hold_height
 from replication.enforcer.permits.refusals import call_error, require_running
 from replication.enforcer.permits.transport import PermitTransport
 from replication.errors import CanonicalJSONError, InvalidToolCallError, PermitUnavailableError, ReplicationError
-from replication.protocol.schema.call_details import conversation_id
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.tool_calls.call_details import conversation_id
+from replication.protocol.schema.tool_calls.commands import Claim
+from replication.protocol.schema.tool_calls.permits import (
     RESERVED_TOOL,
     Permit,
     PermitRequest,
@@ -34,7 +35,6 @@ from replication.protocol.schema.permits import (
     summarize_reasons,
     withdrawal_hash,
 )
-from replication.protocol.schema.records import Claim
 
 MAX_EVALUATIONS: Final = 3
 """The number of times that the voters give verdicts on a request that the ledger does not charge."""

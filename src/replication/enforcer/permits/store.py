@@ -26,7 +26,7 @@ from agent_consensus.pending import CallStatus
 from replication._util.host.descriptors import file_version, lock_within
 from replication._util.times import host_time_ms
 from replication.errors import StorageError
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 
 T = TypeVar("T")
 

@@ -11,12 +11,12 @@ from weakref import WeakValueDictionary
 from agent_consensus.pending import CallStatus
 from replication._util.tasks import cancel_all, keep, share, wait_at_most
 from replication._util.times import host_time_ms
-from replication.api.messages import Decision
+from replication.consensus.model import Decision
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.approvals import Approvals, ReviewStatus
 from replication.enforcer.permits.store import KEEP_FINISHED_MS, CallStore, StepEnding, StoredCall
 from replication.errors import ReplicationError, StorageError
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 
 POLL_SECONDS: Final = 1.0
 """The longest interval between two checks of a pending call's agent."""

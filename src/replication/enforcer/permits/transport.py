@@ -24,7 +24,7 @@ from replication.enforcer.permits.collector import OpenRequests, VerdictCollecto
 from replication.enforcer.permits.uploads import Uploads
 from replication.errors import ReplicationError, ResponseError
 from replication.protocol.schema.epochs import Voter
-from replication.protocol.schema.permits import MAX_BATCH_BYTES, PermitRequest, VerdictValue
+from replication.protocol.schema.tool_calls.permits import MAX_BATCH_BYTES, PermitRequest, VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse
 

@@ -3,7 +3,7 @@
 Each permit request is followed by an upload of the entries that the voter has not been sent yet, so the usual call
 needs no extra round trip. Uploads start only after the voter has declared that it reads transcripts. A voter that has
 lost a transcript can ask for it again, once per request and within a rate limit. Nothing else that a voter does, such
-as closing the stream, causes an entry to be sent twice. `node.permits.transcript_intake` is the other side.
+as closing the stream, causes an entry to be sent twice. `node.tool_calls.transcript_intake` is the other side.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from msgspec import json
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.ratelimit import RateLimiter
-from replication.protocol.schema.permits import PermitRequest
-from replication.protocol.schema.records import MAX_ITEMS
+from replication.protocol.schema.fields import MAX_ITEMS
+from replication.protocol.schema.tool_calls.permits import PermitRequest
 from replication.v1.permit_pb2 import TranscriptPart
 
 MAX_PARTS_BYTES: Final = 64 * 1024

@@ -61,14 +61,14 @@ from replication.errors import (
     ReviewExpiredError,
     StorageError,
 )
-from replication.protocol.schema.permits import VerdictValue, summarize_reasons
 from replication.protocol.schema.secrets import find_secrets, mask_text
-from replication.protocol.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
+from replication.protocol.schema.tool_calls.permits import VerdictValue, summarize_reasons
+from replication.protocol.schema.tool_calls.transcript_cache import TranscriptCache, TranscriptQuotaError
 
 if TYPE_CHECKING:
     from replication.enforcer.gate.gate import Gate, GateResult
     from replication.enforcer.permits.enforcer import PermitEnforcer
-    from replication.protocol.schema.permits import Permit
+    from replication.protocol.schema.tool_calls.permits import Permit
 
 T = TypeVar("T")
 

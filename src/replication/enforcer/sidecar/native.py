@@ -46,9 +46,9 @@ from replication.enforcer.sidecar.adapter import (
     transcript_of,
 )
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
-from replication.protocol.schema.permits import approved_arguments, read_object
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import Hold
+from replication.protocol.schema.tool_calls.permits import approved_arguments, read_object
 
 
 class Status(Struct, frozen=True):

@@ -3,15 +3,8 @@
 These modules read no clock, draw no random numbers and open no files or sockets. The linter enforces this.
 
 * `state_machine`: `Core`, which combines the replica, the ledger, the local voter and block synchronization.
-* `local_voter`: the votes of this node, cast by its policy or manually.
-* `verdict_memory`: this voter's recent verdicts, which become its votes on pending calls.
-* `grants`: the values of the grants in force.
-* `call_counts`, `quarantine`: the count of attacks, and the quarantines that it supports.
+* `local_voter`: the voter, which casts and signs this node's votes.
 * `dry_run`: the test proposals with which `acp doctor` finds out what the ledger would refuse.
 * `inbox`: the fair queue of incoming peer messages.
+* `tool_calls`: this voter's verdicts on tool calls, and the votes that follow from them.
 """
-
-from replication.node.core.state_machine import Core, Fetch, Ready
-from replication.node.errors import NotSigningError, UnhandledMessageError
-
-__all__ = ["Core", "Fetch", "NotSigningError", "Ready", "UnhandledMessageError"]

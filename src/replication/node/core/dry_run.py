@@ -17,9 +17,10 @@ from msgspec import structs
 
 from replication._util.codec import encode
 from replication._util.limits import LOCAL_OPERATOR
-from replication.api.messages import LedgerRefusal, Operation, QuotaUsage
+from replication.api.messages.health import LedgerRefusal, Operation
+from replication.api.messages.tool_calls.permits import QuotaUsage
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.node.core.quarantine import QUARANTINE, RESTRICT
+from replication.consensus.holds import QUARANTINE, RESTRICT
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.quotas import Part
@@ -27,8 +28,9 @@ from replication.protocol.ledger.results import CommandOutcome, Reason
 from replication.protocol.ledger.state import Payer, State
 from replication.protocol.ledger.validate import check_proposal
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import PendingCall, Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.commands import PendingCall
 
 MAX_PARTIES: Final = 8
 """The number of the largest users of each quota for which an operation is tried."""

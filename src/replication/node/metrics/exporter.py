@@ -26,29 +26,27 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from prometheus_client import PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    Metric,
-)
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.limits import MAX_BLOCK_LAG
 from replication._util.listener import AcceptedConnection, HttpResponse, SingleRequestProtocol
 from replication._util.metrics import MetricDescription
 from replication._util.version import VERSION
-from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
+from replication.api.messages.cluster import ClusterStatus, PolicyInfo, VoterState
+from replication.api.messages.tool_calls.permits import LimitUsage, PermitHealth
+from replication.api.messages.voting import Summary
 from replication.consensus import VoteValue
-from replication.node.core.call_counts import CountReason
-from replication.node.core.quarantine import QuarantineStats
+from replication.node.core.tool_calls.call_counts import CountReason
+from replication.node.core.tool_calls.permit_evaluator import PROBLEM_CAUSES
+from replication.node.core.tool_calls.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
-from replication.node.permits.core.permit_evaluator import PROBLEM_CAUSES
-from replication.node.permits.verdicts.verdict_counts import VerdictCounts
 from replication.node.runtime.counters import MetricType, RpcMetrics, WorkCounts
 from replication.node.runtime.peers import SendQueue
+from replication.node.tool_calls.verdicts.verdict_counts import VerdictCounts
 from replication.policy.file.format import LIMIT, RULE
 from replication.protocol.crypto.pki import expiry, lifetime
-from replication.protocol.schema.permits import SHOWN_VALUES
+from replication.protocol.schema.tool_calls.permits import SHOWN_VALUES
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 """The values of the `decision` label, which are also the names of the counts in `Summary`."""

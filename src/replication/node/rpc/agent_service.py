@@ -14,20 +14,30 @@ import msgspec
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_family, lineage, tree_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.times import host_time_ms
-from replication.api import messages
-from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
+from replication.api.messages.agents import (
+    MAX_REASON_LENGTH,
+    AgentRecord,
+    GetAgentRequest,
+    HeldAgent,
+    HeldAgents,
+    HoldDetail,
+    ListHeldAgentsRequest,
+    PendingCallInfo,
+)
+from replication.api.messages.cluster import ClusterStatus
+from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgent, SeenAgents
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.errors import NoQuorumError
 from replication.node.metrics.exporter import not_ready_reason
-from replication.node.permits.verdicts.verdict_keeper import VerdictKeeper
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import READ_BATCH_SIZE
 from replication.node.runtime.status import field_error
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
+from replication.node.tool_calls.verdicts.verdict_keeper import VerdictKeeper
 from replication.protocol.ledger.state import HoldSummary, State
-from replication.protocol.schema.records import evidence_text
+from replication.protocol.schema.evidence import evidence_text
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX
 
 MAX_LISTED_HOLDS: Final = 4
 """The number of holds that a list describes for one agent. An agent can have hundreds of restrictions."""
@@ -39,31 +49,31 @@ MAX_LISTED_CALLS: Final = 20
 class AgentService:
     """The gRPC handlers for the agents that one node knows of."""
 
-    def __init__(self, driver: Driver, log: VerdictKeeper, status: Callable[[], messages.ClusterStatus]) -> None:
+    def __init__(self, driver: Driver, log: VerdictKeeper, status: Callable[[], ClusterStatus]) -> None:
         self._driver = driver
         self._log = log
         self._status = status
 
-    async def list_held_agents(self, request: messages.ListHeldAgentsRequest, _caller: Caller) -> messages.HeldAgents:
+    async def list_held_agents(self, request: ListHeldAgentsRequest, _caller: Caller) -> HeldAgents:
         """Return a page of the agents that have one kind of hold, or the holds on the agents that the request names."""
         _require_one_selection(request.names, request.action or request.prefix or request.after or request.page_size)
         require_current(self._status())
         if request.names:
-            return messages.HeldAgents(await self._describe(request.names, MAX_LISTED_HOLDS), has_more=False)
+            return HeldAgents(await self._describe(request.names, MAX_LISTED_HOLDS), has_more=False)
         size = _page_size(request.page_size)
         names = await self._driver.read(lambda store: _held_names(store, request, size + 1))
-        return messages.HeldAgents(await self._describe(names[:size], MAX_LISTED_HOLDS), len(names) > size)
+        return HeldAgents(await self._describe(names[:size], MAX_LISTED_HOLDS), len(names) > size)
 
-    async def get_agent(self, request: messages.GetAgentRequest, _caller: Caller) -> messages.AgentRecord:
+    async def get_agent(self, request: GetAgentRequest, _caller: Caller) -> AgentRecord:
         """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
         require_family("name", request.name)
         require_current(self._status())
         calls = await self._driver.read(lambda store: _pending_calls(store.state, request.name))
         held = await self._describe(lineage(request.name), None)
         holds = tuple(hold for agent in held for hold in agent.holds)
-        return messages.AgentRecord(holds, tuple(calls[:MAX_LISTED_CALLS]), len(calls))
+        return AgentRecord(holds, tuple(calls[:MAX_LISTED_CALLS]), len(calls))
 
-    async def list_seen_agents(self, request: messages.ListSeenAgentsRequest, _caller: Caller) -> messages.SeenAgents:
+    async def list_seen_agents(self, request: ListSeenAgentsRequest, _caller: Caller) -> SeenAgents:
         """Return a page of the agents that this voter has seen calling, or those that the request names."""
         _require_one_selection(request.names, request.prefixes or request.after or request.page_size)
         if request.names:
@@ -73,9 +83,9 @@ class AgentService:
             size = _page_size(request.page_size)
             rows = self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size + 1))
         attacks_left = partial(self._driver.core.quarantine.attacks_left, now_ms=host_time_ms())
-        seen = (messages.SeenAgent(*row) for row in rows[:size])
+        seen = (SeenAgent(*row) for row in rows[:size])
         agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in seen)
-        return messages.SeenAgents(agents, len(rows) > size)
+        return SeenAgents(agents, len(rows) > size)
 
     async def _describe(self, names: Sequence[str], limit: int | None) -> tuple[HeldAgent, ...]:
         """Return those of the agents that have holds, each with up to `limit` holds, in several short reads."""
@@ -98,7 +108,7 @@ def require_family(field: str, name: str) -> None:
         raise field_error(field, f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}")
 
 
-def require_current(status: messages.ClusterStatus) -> None:
+def require_current(status: ClusterStatus) -> None:
     """Raise `NoQuorumError` if the node's list of holds may be out of date."""
     if problem := not_ready_reason(status):
         raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
@@ -113,9 +123,9 @@ def _require_one_selection(names: Sequence[str], other_selection: object) -> Non
         raise field_error("names", "cannot be combined with other fields")
 
 
-def _held_names(store: Store, request: messages.ListHeldAgentsRequest, limit: int) -> Sequence[str]:
+def _held_names(store: Store, request: ListHeldAgentsRequest, limit: int) -> Sequence[str]:
     if request.action is not None:
-        return store.held_targets(request.action, request.prefix, request.after, limit)
+        return store.status_table.held_targets(request.action, request.prefix, request.after, limit)
     after = tree_key(request.after)
     proposed = (name for name in store.state.proposed_holds if name.startswith(request.prefix))
     return sorted((name for name in proposed if tree_key(name) > after), key=tree_key)[:limit]
@@ -152,14 +162,14 @@ def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
             reason=origin,
             is_evidence_missing=False,
         )
-    (row,) = store.rows(number - 1, 1)
-    proposal = store.proposal_of(row.entry)
+    (row,) = store.proposals.rows(number - 1, 1)
+    proposal = store.chain.proposal_of(row.entry)
     evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
     reason = "" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH]
     return detail(
-        since_ms=store.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
+        since_ms=store.chain.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
         requested_by=proposal.requested_by,
-        is_automatic=proposal.request_id.startswith(REQUEST_PREFIX) and not proposal.requested_by,
+        is_automatic=proposal.request_id.startswith(AUTOMATIC_PREFIX) and not proposal.requested_by,
         reason=reason or ("Stop requested in the console." if proposal.is_stop else ""),
         is_evidence_missing=evidence is None,
     )
@@ -181,9 +191,9 @@ def _reason(evidence: bytes) -> str:
     return evidence.decode() if fields else ""
 
 
-def _pending_calls(state: State, family: str) -> list[messages.PendingCallInfo]:
+def _pending_calls(state: State, family: str) -> list[PendingCallInfo]:
     return [
-        messages.PendingCallInfo(item.id, item.proposal.target, item.proposal.call.tool, item.proposed_ms)
+        PendingCallInfo(item.id, item.proposal.target, item.proposal.call.tool, item.proposed_ms)
         for item in sorted(state.open.values(), key=lambda item: item.number)
         if item.proposal.call is not None and covers(family, item.proposal.target)
     ]

@@ -25,19 +25,79 @@ from replication._util.errors import MalformedError
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH, parse_proposal_id
 from replication._util.tasks import share
 from replication._util.times import host_time_ms
-from replication.api import messages
-from replication.api.messages import EntryInfo, ProposalInfo
+from replication.api.messages.agents import Holds, ListHoldsRequest
+from replication.api.messages.audit import (
+    AuditHead,
+    ChainVerification,
+    EntryInfo,
+    EntryPage,
+    EpochPage,
+    ExportChainRequest,
+    ExportChunk,
+    GetHeadRequest,
+    GetStatusListFileRequest,
+    ListEntriesRequest,
+    ListEpochsRequest,
+    StatusListFile,
+    VerifyChainRequest,
+)
+from replication.api.messages.cluster import (
+    Approvers,
+    ClusterStatus,
+    GetStatusRequest,
+    ListApproversRequest,
+    ListVotersRequest,
+    Membership,
+)
+from replication.api.messages.tool_calls.grants import (
+    GrantPage,
+    ListGrantsRequest,
+    ProposeGrantRequest,
+    RevokeGrantRequest,
+)
+from replication.api.messages.voting import (
+    Agreement,
+    Blocs,
+    CastVoteRequest,
+    CertificateText,
+    CloseProposalRequest,
+    GetAgreementRequest,
+    GetBlocsRequest,
+    GetCertificateRequest,
+    GetHistoryRequest,
+    GetProposalRequest,
+    GetSummaryRequest,
+    ListProposalsRequest,
+    PastVote,
+    ProposalInfo,
+    ProposalPage,
+    ProposeRequest,
+    RecordExecutionRequest,
+    ReportExecutionRequest,
+    StatementInfo,
+    SubmitStatementRequest,
+    Summary,
+    VotePage,
+    WatchRequest,
+)
 from replication.consensus.analysis import BLOC_THRESHOLD
 from replication.consensus.approval import APPROVER, PERMIT
-from replication.consensus.holds import RELEASE, STATUS_ACTIONS
+from replication.consensus.holds import QUARANTINE, RELEASE, STATUS_ACTIONS
+from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import VerificationError
 from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
-from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
 from replication.node.errors import ArchivedError, RequestRejectedError, StoreDamagedError
-from replication.node.permits.grant_responses import grants_after, grants_in_force, proposed_grants
-from replication.node.rpc import responses
 from replication.node.rpc.agent_service import require_current, require_family
+from replication.node.rpc.cluster_responses import agreement, approvers, blocs, membership, summary
 from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.rpc.proposal_responses import (
+    bare_entry_info,
+    entry_info,
+    holds_on_agent,
+    open_proposals,
+    past_votes,
+    proposal_info,
+)
 from replication.node.rpc.status_list_service import StatusListService
 from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller
@@ -45,39 +105,38 @@ from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.node.runtime.status import RpcReason, field_error
-from replication.node.storage.database import ProposalRow, Store
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
+from replication.node.storage.proposal_index import ProposalRow
+from replication.node.storage.store import Store
+from replication.node.tool_calls.responses import grants_after, grants_in_force, proposed_grants
 from replication.protocol.crypto.roles import Role
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.devices import statement_error
-from replication.protocol.ledger.grants import grant_proposal
 from replication.protocol.ledger.quotas import from_reserve
 from replication.protocol.ledger.results import CommandOutcome, Reason
 from replication.protocol.ledger.state import State
+from replication.protocol.ledger.tool_calls.grants import grant_proposal
 from replication.protocol.ledger.validate import check_device_statement, unknown_device
-from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.grants import GRANT, VALUE_FORM, value_in
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     MAX_DEVICE_REQUEST_LIFE_MS,
-    STOP_PREFIX,
     AddDevice,
     Approval,
-    Close,
     DeviceSigned,
     DeviceStatement,
-    Disclosure,
-    Proposal,
-    Receipt,
-    Relay,
     RemoveDevice,
     RequestGrant,
     RequestStop,
-    Revoke,
     RevokeGrant,
-    Signed,
 )
+from replication.protocol.schema.commands import Close, Receipt, Relay, Revoke
+from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX, STOP_PREFIX, Proposal
 from replication.protocol.schema.restrictions import restriction_error
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.grants import VALUE_FORM, Grant, value_in
+from replication.protocol.schema.voting_rules import GRANT
 from replication.protocol.verify.export import verify_export
 
 T = TypeVar("T")
@@ -110,7 +169,7 @@ class ClientService:
         genesis: Genesis,
         driver: Driver,
         pinned_keys: PinnedKeys,
-        status: Callable[[], messages.ClusterStatus],
+        status: Callable[[], ClusterStatus],
     ) -> None:
         self._voter = voter
         self._genesis = genesis
@@ -126,7 +185,7 @@ class ClientService:
         self._relaying: dict[bytes, asyncio.Task[CommandOutcome]] = {}
         """The task that is submitting each device's pending statement, by device key."""
         self._computing = asyncio.Lock()
-        self._check: asyncio.Task[messages.ChainVerification] | None = None
+        self._check: asyncio.Task[ChainVerification] | None = None
         self._tail: dict[int, EntryInfo] = {}
         """The newest audit entries by sequence number, which are read once for all watchers."""
         self._reading_tail = asyncio.Lock()
@@ -137,15 +196,15 @@ class ClientService:
 
     # --------------------------------------------------------------------------------------------------------- writes
 
-    async def propose(self, request: messages.ProposeRequest, caller: Caller) -> ProposalInfo:
+    async def propose(self, request: ProposeRequest, caller: Caller) -> ProposalInfo:
         """Submit a proposal. If `wait_for_decision` is set, return only after the proposal is decided."""
         return await self._propose_for(request, caller.identity.name)
 
-    async def _propose_for(self, request: messages.ProposeRequest, requested_by: str) -> ProposalInfo:
-        if request.request_id.startswith(REQUEST_PREFIX):
+    async def _propose_for(self, request: ProposeRequest, requested_by: str) -> ProposalInfo:
+        if request.request_id.startswith(AUTOMATIC_PREFIX):
             # The voter would mistake this proposal for its own automatic one. If the proposal were rejected, the voter
             # would then stop proposing the quarantine.
-            problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
+            problem = f"cannot start with {AUTOMATIC_PREFIX}, which marks automatic proposals. Use another ID."
             raise field_error("request_id", problem)
         if request.action == PERMIT:
             raise field_error("action", "cannot be permit. Request permits with PermitClient instead.")
@@ -207,7 +266,7 @@ class ClientService:
         )
         return outcome.accepted
 
-    async def cast_vote(self, request: messages.CastVoteRequest, caller: Caller) -> ProposalInfo:
+    async def cast_vote(self, request: CastVoteRequest, caller: Caller) -> ProposalInfo:
         """Cast this voter's vote on a proposal. Repeating the same vote has no effect."""
         requested_by = self._pinned_keys.require(caller)
         proposal = await self._proposal(request.proposal_id)
@@ -239,7 +298,7 @@ class ClientService:
         )
         return await self._proposal(request.proposal_id)
 
-    async def close_proposal(self, request: messages.CloseProposalRequest, caller: Caller) -> ProposalInfo:
+    async def close_proposal(self, request: CloseProposalRequest, caller: Caller) -> ProposalInfo:
         """End voting on one of this voter's proposals. The caller needs the same permission as for voting."""
         requested_by = self._pinned_keys.require(caller)
         proposal = await self._proposal(request.proposal_id)
@@ -259,7 +318,7 @@ class ClientService:
         await self._order(lambda ticket, now: self._core.submit_record(ticket, close, now))
         return await self._proposal(request.proposal_id)
 
-    async def record_execution(self, request: messages.RecordExecutionRequest, caller: Caller) -> ProposalInfo:
+    async def record_execution(self, request: RecordExecutionRequest, caller: Caller) -> ProposalInfo:
         """Record in the audit log that the caller has executed an approved action.
 
         This voter signs and submits the receipt. The request is rejected if the cluster has executors, because only
@@ -279,9 +338,8 @@ class ClientService:
             raise RequestRejectedError(
                 Reason.NOT_APPROVED, f"{proposal.id} is not decided yet, so it cannot have been executed"
             )
-        executed_ms = max(
-            host_time_ms(), proposal.decided_ms
-        )  # Despite clock skew, execution cannot precede the decision.
+        # Despite clock skew, execution cannot precede the decision.
+        executed_ms = max(host_time_ms(), proposal.decided_ms)
 
         def receipt(epoch: int) -> Receipt:
             return Receipt(
@@ -301,7 +359,7 @@ class ClientService:
         )
         return await self._proposal(request.proposal_id)
 
-    async def report_execution(self, request: messages.ReportExecutionRequest, _caller: Caller) -> ProposalInfo:
+    async def report_execution(self, request: ReportExecutionRequest, _caller: Caller) -> ProposalInfo:
         """Submit a receipt that an executor has signed."""
         try:
             signed = decode(request.receipt, Signed[Receipt])
@@ -312,9 +370,7 @@ class ClientService:
         outcome = await self._order(lambda ticket, now: self._core.submit_receipt(ticket, signed, now))
         return await self._proposal(outcome.proposal_id)
 
-    async def submit_statement(
-        self, request: messages.SubmitStatementRequest, caller: Caller
-    ) -> messages.StatementInfo:
+    async def submit_statement(self, request: SubmitStatementRequest, caller: Caller) -> StatementInfo:
         """Submit a signed message from an approver's device, such as a vote, to the cluster."""
         try:
             signed = decode(request.statement, _Submitted)
@@ -339,14 +395,14 @@ class ClientService:
         outcome = _accepted(outcome or await self._relay(statement))
         # Report entry 0 for every revocation. A voter that sees the revocation as a duplicate does not know its entry,
         # and the client needs matching responses from several voters.
-        return messages.StatementInfo(outcome.proposal_id, 0 if isinstance(record, RevokeGrant) else outcome.entry)
+        return StatementInfo(outcome.proposal_id, 0 if isinstance(record, RevokeGrant) else outcome.entry)
 
     def _require_enrolled(self, signed: _Submitted) -> None:
         approver = self._core.application.state.approvers.get(signed.record.approver)
         if approver is None or approver.device(signed.key) is None:
             _accepted(unknown_device(signed.record.approver))
 
-    async def _request_stop(self, signed: _Submitted, record: RequestStop) -> messages.StatementInfo:
+    async def _request_stop(self, signed: _Submitted, record: RequestStop) -> StatementInfo:
         """Propose the quarantine that an approver has requested with the console's Stop agent button.
 
         The proposal counts against the approver's quota. Its request ID is derived from the signed statement, so the ID
@@ -355,9 +411,9 @@ class ClientService:
         self._require_enrolled(signed)
         if problem := await self._driver.read(lambda store: _stale_stop_reason(store, record, host_time_ms())):
             raise field_error("statement", f"{problem}. Select Stop agent again.", RpcReason.INVALID_STATEMENT)
-        request = messages.ProposeRequest(STOP_PREFIX + digest_of(record)[:32], QUARANTINE, record.agent)
+        request = ProposeRequest(STOP_PREFIX + digest_of(record)[:32], QUARANTINE, record.agent)
         info = await self._propose_for(request, APPROVER + record.approver)
-        return messages.StatementInfo(info.id, info.entry)
+        return StatementInfo(info.id, info.entry)
 
     async def _relay(self, statement: DeviceStatement) -> CommandOutcome:
         """Submit a signed message from an approver's device to be committed to the audit log.
@@ -379,7 +435,7 @@ class ClientService:
 
     # --------------------------------------------------------------------------------------------------------- grants
 
-    async def propose_grant(self, request: messages.ProposeGrantRequest, caller: Caller) -> ProposalInfo:
+    async def propose_grant(self, request: ProposeGrantRequest, caller: Caller) -> ProposalInfo:
         """Propose a grant, or return the proposal of an identical grant that is open or in force."""
         grant = request.grant
         if not is_agent(grant.agent):
@@ -394,16 +450,16 @@ class ClientService:
         )
         return await self._propose(proposal, disclosure, waits=False)
 
-    async def _request_grant(self, signed: _Submitted, record: RequestGrant, caller: Caller) -> messages.StatementInfo:
+    async def _request_grant(self, signed: _Submitted, record: RequestGrant, caller: Caller) -> StatementInfo:
         """Propose a grant for an approver, whose role need not allow proposals."""
         self._require_enrolled(signed)
         # Derive the request ID and the salt from the signature, so that all voters build the same request. No node
         # stores the signature, so the salt cannot be recomputed after the evidence is erased.
         digest = sha256(signed.signature).hexdigest()
-        info = await self.propose_grant(messages.ProposeGrantRequest(digest[:32], digest[32:], record.grant), caller)
-        return messages.StatementInfo(info.id, info.entry)
+        info = await self.propose_grant(ProposeGrantRequest(digest[:32], digest[32:], record.grant), caller)
+        return StatementInfo(info.id, info.entry)
 
-    async def revoke_grant(self, request: messages.RevokeGrantRequest, caller: Caller) -> ProposalInfo:
+    async def revoke_grant(self, request: RevokeGrantRequest, caller: Caller) -> ProposalInfo:
         """Revoke a grant in this voter's name. The caller needs the same permission as for voting."""
         requested_by = self._pinned_keys.require(caller)
         proposal = await self._approved_grant(request.proposal_id)
@@ -425,22 +481,22 @@ class ClientService:
             raise RequestRejectedError(Reason.GRANT_REFUSED, message)
         return proposal
 
-    async def list_grants(self, request: messages.ListGrantsRequest, _caller: Caller) -> messages.GrantPage:
+    async def list_grants(self, request: ListGrantsRequest, _caller: Caller) -> GrantPage:
         """Return a page of the grants in force."""
         items, next_cursor = await self._page(
             request.after,
             request.page_size,
             lambda store, after, count: grants_after(store, host_time_ms(), after, count),
         )
-        return messages.GrantPage(items, next_cursor)
+        return GrantPage(items, next_cursor)
 
     # ---------------------------------------------------------------------------------------------------------- reads
 
-    async def get_proposal(self, request: messages.GetProposalRequest, _caller: Caller) -> ProposalInfo:
+    async def get_proposal(self, request: GetProposalRequest, _caller: Caller) -> ProposalInfo:
         """Return a proposal with its votes, approvals and receipts."""
         return await self._proposal(request.proposal_id)
 
-    async def list_proposals(self, request: messages.ListProposalsRequest, _caller: Caller) -> messages.ProposalPage:
+    async def list_proposals(self, request: ListProposalsRequest, _caller: Caller) -> ProposalPage:
         """Return a page of proposals, oldest first.
 
         If the request sets `before`, return only finished proposals, newest first. A list of open proposals has the
@@ -456,17 +512,17 @@ class ClientService:
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
             if request.before:
                 filters = {"agent": request.agent, "action": request.action, "decision": request.decision or ""}
-                rows = store.search(range(lowest, after), count, **filters)
-            elif request.status is messages.ProposalStatus.OPEN and not request.unconfirmed:
-                return responses.open_proposals(store, after, count)
+                rows = store.proposals.search(range(lowest, after), count, **filters)
+            elif request.status is ProposalStatus.OPEN and not request.unconfirmed:
+                return open_proposals(store, after, count)
             else:
-                rows = store.rows(after, count, status=request.status or "", due=request.unconfirmed)
-            return [(row.number, responses.proposal(store, row, listed=True)) for row in rows]
+                rows = store.proposals.rows(after, count, status=request.status or "", due=request.unconfirmed)
+            return [(row.number, proposal_info(store, row, listed=True)) for row in rows]
 
         items, next_cursor = await self._page(before or request.after, request.page_size, read)
-        return messages.ProposalPage(items, next_cursor or lowest)
+        return ProposalPage(items, next_cursor or lowest)
 
-    async def list_holds(self, request: messages.ListHoldsRequest, _caller: Caller) -> messages.Holds:
+    async def list_holds(self, request: ListHoldsRequest, _caller: Caller) -> Holds:
         """Return the holds on an agent and on its parent agents.
 
         Raises:
@@ -475,24 +531,24 @@ class ClientService:
         require_family("target", request.target)
         # The client builds a release from this response, and may submit it to another node.
         require_current(self._status())
-        return await self._driver.read(lambda store: responses.holds(store.state, request.target))
+        return await self._driver.read(lambda store: holds_on_agent(store.state, request.target))
 
-    async def watch(self, request: messages.WatchRequest, _caller: Caller) -> AsyncIterator[EntryInfo]:
+    async def watch(self, request: WatchRequest, _caller: Caller) -> AsyncIterator[EntryInfo]:
         """Stream audit entries as they are committed, until the caller cancels."""
-        next_sequence = request.from_sequence or await self._driver.read(lambda store: store.base.size)
+        next_sequence = request.from_sequence or await self._driver.read(lambda store: store.chain.base.size)
         while True:
             await self._driver.wait_beyond(next_sequence)
             for entry in await self._newest(next_sequence):
                 yield entry
                 next_sequence += 1
 
-    async def get_history(self, request: messages.GetHistoryRequest, _caller: Caller) -> messages.VotePage:
+    async def get_history(self, request: GetHistoryRequest, _caller: Caller) -> VotePage:
         """Return a page of one voter's votes. The page size counts ballots, not votes."""
 
-        def read(store: Store, after: int, count: int) -> list[tuple[int, list[messages.PastVote]]]:
+        def read(store: Store, after: int, count: int) -> list[tuple[int, list[PastVote]]]:
             return [
-                (entry.sequence, responses.past_votes(entry))
-                for entry in store.ballots_of(request.voter_id, after, count)
+                (entry.sequence, past_votes(entry))
+                for entry in store.proposals.ballots_of(request.voter_id, after, count)
             ]
 
         ballots, next_cursor = await self._page(request.after, request.page_size, read)
@@ -503,27 +559,25 @@ class ClientService:
                 f"Voter {request.voter_id} does not exist. The voters are {voters}.",
                 metadata={"voter_id": request.voter_id},
             )
-        return messages.VotePage(tuple(vote for ballot in ballots for vote in ballot), next_cursor)
+        return VotePage(tuple(vote for ballot in ballots for vote in ballot), next_cursor)
 
-    async def get_agreement(self, _request: messages.GetAgreementRequest, _caller: Caller) -> messages.Agreement:
+    async def get_agreement(self, _request: GetAgreementRequest, _caller: Caller) -> Agreement:
         """Return how often each pair of voters has voted the same way."""
         voters = self._epoch.ids
         counts = await self._driver.read(lambda store: store.counts.agreement.copy())
-        return await self._computed(lambda: responses.agreement(counts, voters))
+        return await self._computed(lambda: agreement(counts, voters))
 
-    async def get_blocs(self, request: messages.GetBlocsRequest, _caller: Caller) -> messages.Blocs:
+    async def get_blocs(self, request: GetBlocsRequest, _caller: Caller) -> Blocs:
         """Return the groups of voters that vote alike."""
         voters = self._epoch.ids
         counts = await self._driver.read(lambda store: store.counts.agreement.copy())
-        return await self._computed(lambda: responses.blocs(counts, voters, request.threshold or BLOC_THRESHOLD))
+        return await self._computed(lambda: blocs(counts, voters, request.threshold or BLOC_THRESHOLD))
 
-    async def get_summary(self, _request: messages.GetSummaryRequest, _caller: Caller) -> messages.Summary:
+    async def get_summary(self, _request: GetSummaryRequest, _caller: Caller) -> Summary:
         """Return the counts of voters, proposals and audit entries."""
-        return await self._driver.read(responses.summary)
+        return await self._driver.read(summary)
 
-    async def get_certificate(
-        self, request: messages.GetCertificateRequest, _caller: Caller
-    ) -> messages.CertificateText:
+    async def get_certificate(self, request: GetCertificateRequest, _caller: Caller) -> CertificateText:
         """Return the decision certificate of a decided proposal."""
 
         def read(store: Store) -> bytes | None:
@@ -534,53 +588,49 @@ class ClientService:
             raise RequestRejectedError(
                 RpcReason.NOT_DECIDED, f"{request.proposal_id} is not decided yet, so it has no decision certificate"
             )
-        return messages.CertificateText(text.decode())
+        return CertificateText(text.decode())
 
     # ---------------------------------------------------------------------------------------------------------- audit
 
-    async def list_entries(self, request: messages.ListEntriesRequest, _caller: Caller) -> messages.EntryPage:
+    async def list_entries(self, request: ListEntriesRequest, _caller: Caller) -> EntryPage:
         """Return a page of audit entries, optionally filtered by event type. With `before`, the newest come first."""
         if request.before:
             return await self._entries_before(request)
         start = request.from_sequence
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, EntryInfo]]:
-            entries = store.entries(after + 1, count, request.event_type)
-            return [(entry.sequence, responses.entry(store, height, entry)) for height, entry in entries]
+            entries = store.chain.entries(after + 1, count, request.event_type)
+            return [(entry.sequence, entry_info(store, height, entry)) for height, entry in entries]
 
         items, _ = await self._page(start - 1, request.page_size, read)
         # The base is read last, so that it covers a checkpoint which was applied while the page was read.
-        return messages.EntryPage(
-            items, self._driver.audit_size, await self._driver.read(lambda store: store.base.size)
-        )
+        return EntryPage(items, self._driver.audit_size, await self._driver.read(lambda store: store.chain.base.size))
 
-    async def _entries_before(self, request: messages.ListEntriesRequest) -> messages.EntryPage:
+    async def _entries_before(self, request: ListEntriesRequest) -> EntryPage:
         end = min(request.before, self._driver.audit_size)
 
         def read(store: Store, before: int, count: int) -> list[tuple[int, EntryInfo]]:
-            entries = store.entries_before(before, count, request.event_type)
-            return [(entry.sequence, responses.bare_entry(height, entry)) for height, entry in entries]
+            entries = store.chain.entries_before(before, count, request.event_type)
+            return [(entry.sequence, bare_entry_info(height, entry)) for height, entry in entries]
 
         items, _ = await self._page(end, request.page_size, read)
-        return messages.EntryPage(items, end, await self._driver.read(lambda store: store.base.size))
+        return EntryPage(items, end, await self._driver.read(lambda store: store.chain.base.size))
 
-    async def get_head(self, _request: messages.GetHeadRequest, _caller: Caller) -> messages.AuditHead:
+    async def get_head(self, _request: GetHeadRequest, _caller: Caller) -> AuditHead:
         """Return the latest committed block, and the length and head hash of the audit log."""
-        head = await self._driver.read(lambda store: store.head()[0])
-        return messages.AuditHead(head.height, head.hash, head.size, head.head)
+        head = await self._driver.read(lambda store: store.chain.head()[0])
+        return AuditHead(head.height, head.hash, head.size, head.head)
 
-    async def list_epochs(self, request: messages.ListEpochsRequest, _caller: Caller) -> messages.EpochPage:
+    async def list_epochs(self, request: ListEpochsRequest, _caller: Caller) -> EpochPage:
         """Return a page of proofs of epoch changes."""
 
         def read(store: Store) -> tuple[bytes, ...]:
             proofs = epoch_proofs(store, store.state.epoch.number, request.from_epoch)
             return tuple(encode(proof) for proof in islice(proofs, EPOCH_PAGE_SIZE))
 
-        return messages.EpochPage(await self._driver.read(read))
+        return EpochPage(await self._driver.read(read))
 
-    async def get_status_list_file(
-        self, request: messages.GetStatusListFileRequest, caller: Caller
-    ) -> messages.StatusListFile:
+    async def get_status_list_file(self, request: GetStatusListFileRequest, caller: Caller) -> StatusListFile:
         """Return one file of the status list."""
         identity = caller.identity
         if identity.role is Role.EXECUTOR and any(executor.id == identity.name for executor in self._epoch.executors):
@@ -591,17 +641,15 @@ class ClientService:
                 RpcReason.UNKNOWN_FILE,
                 (f"File {request.name!r} is not part of a recent status list of {self._voter}. Fetch head.json again."),
             )
-        return messages.StatusListFile(content)
+        return StatusListFile(content)
 
-    async def verify_chain(self, _request: messages.VerifyChainRequest, _caller: Caller) -> messages.ChainVerification:
+    async def verify_chain(self, _request: VerifyChainRequest, _caller: Caller) -> ChainVerification:
         """Verify this node's audit log. Concurrent callers share one verification run."""
         if self._check is None or self._check.done():
             self._check = create_node_task(self._verify())
         return await asyncio.shield(self._check)
 
-    async def export_chain(
-        self, _request: messages.ExportChainRequest, _caller: Caller
-    ) -> AsyncIterator[messages.ExportChunk]:
+    async def export_chain(self, _request: ExportChainRequest, _caller: Caller) -> AsyncIterator[ExportChunk]:
         """Stream an export of the audit log as it was when the call began."""
         export = await self._driver.read(export_lines)
         while lines := await self._lines(export):
@@ -610,17 +658,17 @@ class ClientService:
 
     # -------------------------------------------------------------------------------------------------------- cluster
 
-    async def get_status(self, _request: messages.GetStatusRequest, _caller: Caller) -> messages.ClusterStatus:
+    async def get_status(self, _request: GetStatusRequest, _caller: Caller) -> ClusterStatus:
         """Return the cluster's view, quorums and voters, and this node's counters."""
         return self._status()
 
-    async def list_voters(self, _request: messages.ListVotersRequest, _caller: Caller) -> messages.Membership:
+    async def list_voters(self, _request: ListVotersRequest, _caller: Caller) -> Membership:
         """Return the voters, pending voters and executors of the current epoch."""
-        return await self._driver.read(lambda store: responses.membership(store, self._requested_ms))
+        return await self._driver.read(lambda store: membership(store, self._requested_ms))
 
-    async def list_approvers(self, _request: messages.ListApproversRequest, _caller: Caller) -> messages.Approvers:
+    async def list_approvers(self, _request: ListApproversRequest, _caller: Caller) -> Approvers:
         """Return the enrolled approvers and their devices."""
-        return await self._driver.read(lambda store: responses.approvers(store.state))
+        return await self._driver.read(lambda store: approvers(store.state))
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
@@ -632,7 +680,7 @@ class ClientService:
         return _accepted(await self._driver.ask(request))
 
     async def _proposal(self, proposal_id: str) -> ProposalInfo:
-        return await self._driver.read(lambda store: responses.proposal(store, _row(store, proposal_id)))
+        return await self._driver.read(lambda store: proposal_info(store, _row(store, proposal_id)))
 
     async def _page(
         self, after: int, size: int, read: Callable[[Store, int, int], Sequence[tuple[int, T]]]
@@ -672,13 +720,13 @@ class ClientService:
     async def _lines(self, export: Iterator[bytes]) -> list[bytes]:
         return await self._driver.read(lambda _: _next_lines(export))
 
-    async def _verify(self) -> messages.ChainVerification:
+    async def _verify(self) -> ChainVerification:
         """Export this node's audit log and check the export with the offline verifier.
 
         The verifier runs in a thread so that the node keeps serving.
         """
         export = await self._driver.read(export_lines)
-        head, first = await self._driver.read(lambda store: (store.head()[0], next(export)))
+        head, first = await self._driver.read(lambda store: (store.chain.head()[0], next(export)))
         loop = asyncio.get_running_loop()
 
         def lines() -> Iterator[bytes]:
@@ -699,7 +747,7 @@ class ClientService:
                 problem = f"the stored audit log does not end with the expected head {head.head}"
         except (VerificationError, StoreDamagedError) as error:
             problem = str(error)
-        return messages.ChainVerification(not problem, head.height, head.size, head.head, problem)
+        return ChainVerification(not problem, head.height, head.size, head.head, problem)
 
     async def _computed(self, function: Callable[[], T]) -> T:
         """Run a long computation in a thread. Computations run one at a time, alternating between callers."""
@@ -707,7 +755,7 @@ class ClientService:
             return await asyncio.to_thread(function)
 
 
-def _seen(state: State, request: messages.ProposeRequest) -> int:
+def _seen(state: State, request: ProposeRequest) -> int:
     """Return a release's `seen` field: the proposal number of the newest hold that the release may end.
 
     The value is 0 for other actions. A request is rejected if it gives a `seen` value that would be ignored.
@@ -727,12 +775,12 @@ def _stale_stop_reason(store: Store, request: RequestStop, time_ms: int) -> str:
     later = range(request.seen + 1, store.state.proposals + 1)
     if not 0 <= request.expires_ms - time_ms <= MAX_DEVICE_REQUEST_LIFE_MS or len(later) > SEARCH_SPAN:
         return "has expired, or the console's clock is wrong"
-    if store.search(later, 1, agent=request.agent, action=RELEASE, decision=messages.Decision.APPROVED):
+    if store.proposals.search(later, 1, agent=request.agent, action=RELEASE, decision=Decision.APPROVED):
         return "was signed before the agent was released"
     return ""
 
 
-def _identical_grant(store: Store, grant: messages.Grant) -> str:
+def _identical_grant(store: Store, grant: Grant) -> str:
     """Return the ID of the proposal of an identical grant that is open or in force, or an empty string.
 
     Raises:
@@ -755,7 +803,7 @@ def _accepted(outcome: CommandOutcome) -> CommandOutcome:
     return outcome
 
 
-def _evidence(request: messages.ProposeRequest) -> bytes:
+def _evidence(request: ProposeRequest) -> bytes:
     try:
         evidence = canonical_json(request.evidence or {}, MAX_EVIDENCE_DEPTH)
     except ValueError as error:
@@ -773,7 +821,7 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
 
 def _row(store: Store, proposal_id: str) -> ProposalRow:
     number = parse_proposal_id(proposal_id)
-    row = store.row(number)
+    row = store.proposals.row(number)
     if row is None and len(store.genesis.document.holds) < number <= store.state.proposals:
         raise ArchivedError(
             f"{proposal_id} has ended and is archived. Run `acp show {proposal_id}` on a node's host, or add "
@@ -788,9 +836,9 @@ def _row(store: Store, proposal_id: str) -> ProposalRow:
 
 
 def _entries(store: Store, start: int) -> list[EntryInfo]:
-    if start < store.base.size:
-        raise ArchivedError(f"Audit entry {start} is archived. Start at entry {store.base.size} or later.")
-    return [responses.entry(store, height, entry) for height, entry in store.entries(start, READ_BATCH_SIZE)]
+    if start < store.chain.base.size:
+        raise ArchivedError(f"Audit entry {start} is archived. Start at entry {store.chain.base.size} or later.")
+    return [entry_info(store, height, entry) for height, entry in store.chain.entries(start, READ_BATCH_SIZE)]
 
 
 def _next_lines(export: Iterator[bytes]) -> list[bytes]:
@@ -802,18 +850,18 @@ def _next_lines(export: Iterator[bytes]) -> list[bytes]:
     return lines
 
 
-def _bounded(lines: list[bytes]) -> Iterator[messages.ExportChunk]:
+def _bounded(lines: list[bytes]) -> Iterator[ExportChunk]:
     """Group export lines into messages of at most `PAGE_BYTES`, unless a single line is larger."""
     part: list[str] = []
     size = 0
     for line in lines:
         if part and size + len(line) > PAGE_BYTES:
-            yield messages.ExportChunk(tuple(part))
+            yield ExportChunk(tuple(part))
             part = []
             size = 0
         part.append(line.removesuffix(b"\n").decode())
         size += len(line)
-    yield messages.ExportChunk(tuple(part))
+    yield ExportChunk(tuple(part))
 
 
 # -------------------------------------------------------------------------------------------------------------- retries

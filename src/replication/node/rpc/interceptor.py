@@ -43,7 +43,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.api.channels import EPOCH_REVISION_KEY
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
-from replication.api.messages import MAX_OVERDUE_CLIENTS, OverdueClient
+from replication.api.messages.cluster import MAX_OVERDUE_CLIENTS, OverdueClient
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.pinned_keys import PinnedKeys
@@ -359,9 +359,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         CALLER.set(self._accounts.setdefault(account.name, account))
         self.check_certificate_of(caller)
         self._overdue.pop(caller.identity.uri, None)
-        is_overdue = (
-            time.time() > caller.overdue_at and caller.identity.role is not Role.NODE
-        )  # Nodes report their own.
+        # Nodes report their own.
+        is_overdue = time.time() > caller.overdue_at and caller.identity.role is not Role.NODE
         if is_overdue and len(self._overdue) < MAX_FLEET_CONNECTIONS:
             self._overdue[caller.identity.uri] = time.monotonic(), caller
         if method == UNKNOWN_METHOD:

@@ -39,8 +39,8 @@ from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import EXCHANGE_PATH, HEIGHT_BYTES, HEIGHT_KEY
 from replication.node.runtime.status import RpcReason
 from replication.node.setup.voter_keys import VoterKeys
-from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_page
+from replication.node.storage.store import Store
 from replication.protocol.ordering.limits import FETCH_BYTES, PROOF_BYTES
 from replication.v1 import peer_pb2
 
@@ -166,9 +166,9 @@ class PeerService:
                 return peer_pb2.BlockPage(state=lines, state_position=position)
             blocks = [
                 peer_pb2.CommittedBlock(block=block, certificate=proof)
-                for block, proof in store.blocks(first, FETCH_BYTES)
+                for block, proof in store.chain.blocks(first, FETCH_BYTES)
             ]
-            return peer_pb2.BlockPage(blocks=blocks, height=store.state.height, checkpoint=store.base.height)
+            return peer_pb2.BlockPage(blocks=blocks, height=store.state.height, checkpoint=store.chain.base.height)
 
         caller = caller_of(context)
         has_own_quota = caller.is_local or bool(self._proven_key(caller, context))

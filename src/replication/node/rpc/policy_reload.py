@@ -29,10 +29,9 @@ from replication._util.limits import truncate_text
 from replication._util.logs import set_log_level
 from replication._util.tasks import cancel_all, keep
 from replication._util.times import host_time_ms
-from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
+from replication.api.messages.cluster import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
 from replication.node.errors import NodeStoppingError
-from replication.node.permits.pipeline import PermitPipeline
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
@@ -41,6 +40,7 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.mounted_policy import mounted_versions
+from replication.node.tool_calls.pipeline import PermitPipeline
 from replication.policy.approvers import default_group, group_problem, require_file_groups
 from replication.policy.errors import PolicyError
 

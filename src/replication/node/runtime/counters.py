@@ -25,7 +25,7 @@ from replication.node.runtime.caller import Context, caller_of
 from replication.node.runtime.quotas import LOG_LINE_BURST, LOG_LINES_PER_SECOND
 from replication.protocol.errors import CertificateError
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.tally import TallyCause
 
 disable_created_metrics()  # type: ignore[no-untyped-call]  # The `_created` series would double the size of a scrape.
 

@@ -21,6 +21,7 @@ from replication.node.runtime.quotas import LOG_LINES_PER_SECOND
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.replica import Replica
+from replication.protocol.schema.audit_chain import ApprovedChange, AuditEventType, Entry
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -31,8 +32,8 @@ from replication.protocol.schema.epochs import (
     Replace,
     UpdateRules,
 )
-from replication.protocol.schema.records import ApprovedChange, AuditEventType, Entry, Tally
 from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.tally import Tally
 
 DECISION_BURST: Final = 200
 """The number of decisions with the same action and result that get a line each, however fast they follow each other."""

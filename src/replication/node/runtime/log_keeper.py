@@ -18,7 +18,7 @@ from replication._util.codec import encode
 from replication._util.files import sync_directory
 from replication._util.tasks import wait_at_most
 from replication._util.times import host_time_ms
-from replication.api.messages import ArchiveHealth
+from replication.api.messages.health import ArchiveHealth
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import OperatorError, PeerError, ReplicationError, StorageError, VerificationError
 from replication.node.errors import NoQuorumError, NotSigningError
@@ -26,15 +26,15 @@ from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.storage import checkpoints
 from replication.node.storage.archive_directory import ArchiveDirectory
-from replication.node.storage.database import Store
 from replication.node.storage.proofs import epoch_proofs, export_lines
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
+from replication.node.storage.store import Store
 from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ordering.block_sync import UNVERIFIED
 from replication.protocol.schema.epochs import Checkpoint
-from replication.protocol.schema.records import Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import require
 from replication.protocol.verify.genesis_file import store_epochs
@@ -104,7 +104,9 @@ class LogKeeper:
                     await self._prune()
                     survey_at = retry_at = 0.0
                 # A node that starts from a checkpoint replays the blocks in which that checkpoint was still due.
-                elif state.checkpoint_due > max(self._store.base.height, self._archived_height) and now >= retry_at:
+                elif (
+                    state.checkpoint_due > max(self._store.chain.base.height, self._archived_height) and now >= retry_at
+                ):
                     await self._approve(state.checkpoint_due)
                     retry_at = time.monotonic() + max(SURVEY_SECONDS, RETRY_FACTOR * (time.monotonic() - now))
                 elif now >= survey_at:
@@ -120,7 +122,8 @@ class LogKeeper:
         return 0 if self._voter.archived is None else self._voter.archived.height
 
     async def _prune(self) -> None:
-        await self._run(checkpoints.prune(self._store, self._store.base.height))  # A kill may have interrupted this.
+        # A kill may have interrupted this.
+        await self._run(checkpoints.prune(self._store, self._store.chain.base.height))
         while (proof := await self._driver.read(checkpoints.next_checkpoint)) and (approved := proof.checkpoint):
             # A quorum does not wait for a slow node. If this node cannot archive, the voters that approved have copies.
             if approved.height != self._archived_height:
@@ -157,9 +160,9 @@ class LogKeeper:
 
     async def _write_archive(self, height: int) -> Path:
         archives = self._archives
-        base = self._store.base.height
+        base = self._store.chain.base.height
         first_ms, last_ms = await self._driver.read(
-            lambda store: [store.block(number)[0].header.time_ms for number in (base + 1, height)]
+            lambda store: [store.chain.block(number)[0].header.time_ms for number in (base + 1, height)]
         )
         lines = export_lines(self._store, height)
         page = bytearray()
@@ -176,7 +179,7 @@ class LogKeeper:
 
     async def _survey(self) -> None:
         store = self._store
-        await asyncio.to_thread(self._archives.survey, store.base.height, store.state.epoch.rules, host_time_ms())
+        await asyncio.to_thread(self._archives.survey, store.chain.base.height, store.state.epoch.rules, host_time_ms())
         if self._archives.health.problem:
             self._failure = ""  # The survey also notices when the problem is fixed.
         problem = self.archive_health().problem
@@ -255,7 +258,10 @@ class LogKeeper:
             pass
 
     async def _step(self, steps: Iterator[object]) -> bool:
-        return await self._driver.read(lambda store: store.guarded(lambda: next(steps, _FINISHED))) is not _FINISHED
+        return (
+            await self._driver.read(lambda store: store.database.guarded(lambda: next(steps, _FINISHED)))
+            is not _FINISHED
+        )
 
     async def fetch_state(self, peers: PeerConnections, joined: EpochChain) -> None:
         """Wait until a peer has archived the blocks that this node needs, and fetch the state that replaces them.
@@ -284,10 +290,10 @@ class LogKeeper:
     ) -> None:
         Store.create(draft, known.genesis)
         with closing(Store.open(draft, known.genesis)) as store:
-            after = await self._driver.read(lambda own: own.head()[0])
+            after = await self._driver.read(lambda own: own.chain.head()[0])
             installer = Installer(store, known, after, peer.removesuffix(UNVERIFIED))
             await download(partial(peers.fetch_state, peer, height), installer)
-            store.empty_write_ahead_log()
+            store.database.empty_write_ahead_log()
 
 
 async def download(fetch: Callable[[int], Awaitable[tuple[list[bytes], int]]], installer: Installer) -> None:

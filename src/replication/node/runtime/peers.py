@@ -43,7 +43,8 @@ from replication.protocol.crypto.keys import verify
 from replication.protocol.ordering.block_sync import UNVERIFIED
 from replication.protocol.ordering.limits import PEER_WRITE_BYTES, PROOF_BYTES
 from replication.protocol.ordering.messages import MESSAGES, Message
-from replication.protocol.schema.records import Block, Commit, QuorumCertificate
+from replication.protocol.schema.blocks import Block, Commit
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.v1 import peer_pb2
 
 FETCH_SECONDS: Final = 5.0

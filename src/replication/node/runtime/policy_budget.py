@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from replication._util.ratelimit import RateLimiter
-from replication.protocol.schema.permits import PROBES
+from replication.protocol.schema.tool_calls.permits import PROBES
 
 FREE_SECONDS: Final = 0.003
 """The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""

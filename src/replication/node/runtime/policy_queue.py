@@ -22,7 +22,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from replication.node.runtime.policy_budget import PolicyBudget
 from replication.policy.engine import PolicyErrorLog, WorkerInput
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Evaluation
+from replication.policy.result import Evaluation
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
 

@@ -51,7 +51,7 @@ from replication._util.limits import MAX_CLIENT_CALLS, MAX_EVIDENCE_BYTES
 from replication._util.listener import LOW_WATERMARK, MAX_CONNECTIONS, MAX_FLEET_CONNECTIONS
 from replication._util.ratelimit import FairQueue, RateLimiter
 from replication.node.core.inbox import BURST_MS, CPU_SHARE, MAX_PAUSE_SECONDS, Inbox
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.ordering.limits import MAX_PENDING_BYTES_PER_VOTER
 from replication.protocol.schema.epochs import MAX_VOTERS
 

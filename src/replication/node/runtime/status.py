@@ -23,14 +23,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
 from replication._util.limits import ERROR_DOMAIN, truncate_text
-from replication.errors import (
-    CallerError,
-    InvariantError,
-    OperatorError,
-    PeerError,
-    ReplicationError,
-    StorageError,
-)
+from replication.errors import CallerError, InvariantError, OperatorError, PeerError, ReplicationError, StorageError
 from replication.node.errors import (
     ArchivedError,
     NodeStoppingError,

@@ -17,7 +17,7 @@ from msgspec import structs
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import digest_of
 from replication._util.files import read_file
-from replication.api.messages import PolicyInfo
+from replication.api.messages.cluster import PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
@@ -25,10 +25,10 @@ from replication.node.setup.mounted_policy import mounted_versions
 from replication.policy.approvers import approver_policy_of
 from replication.policy.engine import EncodedCall, PolicyErrorLog
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Evaluation
 from replication.policy.file.limits import compile_limits
 from replication.policy.file.loading import is_voter_file
 from replication.policy.modules import MAX_SOURCE_BYTES
+from replication.policy.result import Evaluation
 from replication.policy.settings import COPY_DIRECTORY
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import digests, read_record

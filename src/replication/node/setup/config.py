@@ -27,12 +27,11 @@ from replication._util.addresses import split_address
 from replication._util.codec import from_builtins
 from replication._util.errors import ConfigError
 from replication._util.files import read_file, write_file
-from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS
+from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS, ROOT_INTERVAL_SECONDS
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import read_toml, reject_setting, require_one_of, toml_lines
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.policy.settings import REMOVED_KINDS, PolicySettings
-from replication.protocol.schema.permits import ROOT_INTERVAL_SECONDS
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
 """The maximum size of config.toml. A configuration with 100 peers takes less than 10 KiB."""

@@ -40,13 +40,7 @@ from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import normalize_text_file
-from replication._util.files import (
-    MAX_PEM_BYTES,
-    read_file,
-    require_protected,
-    require_safe_parents,
-    write_file,
-)
+from replication._util.files import MAX_PEM_BYTES, read_file, require_protected, require_safe_parents, write_file
 from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.api.renewal import is_joined

@@ -1,13 +1,20 @@
-"""A node's replica of the audit log on disk, and the proofs and files that the node builds from it.
+"""A node's replica of the audit hash chain on disk, and the proofs and files that the node builds from it.
 
-* `database`: the node's SQLite database, with the blocks, the audit log and the voter's hard state.
-* `archives`: the compressed files that keep the blocks which a checkpoint has replaced. `archive_directory`
-  writes them.
-* `evidence`: the database tables for evidence, which can be erased.
-* `retention`: schedules the erasure of expired evidence and the fetching of missing evidence.
+* `store`: writes each step of the node in one transaction, and restores the node at startup. Start reading here.
+* `database`: the SQLite connection and its tables.
+
+What the store contains:
+
+* `audit_chain`: the blocks and the audit entries.
+* `hard_state`: what this voter has signed.
+* `proposal_index`, `status_table`, `snapshots`: data that is derived from the chain, so that reads and starts are fast.
+* `evidence`, `retention`: the evidence of proposals, and the schedule by which it is erased.
+
+What the node does with it:
+
+* `proofs`, `status_list_files`: build decision certificates, audit log exports and the signed status list.
 * `scrubber`: verifies the whole database in the background.
+* `archives`, `archive_directory`: the compressed files that keep the blocks which a checkpoint has replaced.
 * `checkpoints`, `state_transfer`: compute a checkpoint, and install one from another node.
-* `volume`: divides the volume between this database and the verdict log of `replication.node.permits`.
-* `proofs`: builds decision certificates and audit log exports.
-* `status_list_files`: builds the files that publish the signed status list.
+* `volume`: divides the volume between this database and the verdict log of `replication.node.tool_calls`.
 """

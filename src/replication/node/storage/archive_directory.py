@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from replication._util.files import read_if_present, sync_directory, write_file
 from replication._util.limits import DAY_MS
-from replication.api.messages import MAX_LISTED_ARCHIVES, ArchiveGap, ArchiveHealth
+from replication.api.messages.health import MAX_LISTED_ARCHIVES, ArchiveGap, ArchiveHealth
 from replication.errors import OperatorError, VerificationError
 from replication.node.storage.archives import Archive, archive_name, find_gaps, list_archives, parse_archives
 from replication.node.storage.volume import MIB, headroom_bytes

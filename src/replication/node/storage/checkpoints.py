@@ -19,22 +19,20 @@ from msgspec import Raw
 
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError
-from replication.node.storage.database import Base, Counts, Section, Store, decode_item, epoch_proof, snapshot_of
+from replication.node.storage.audit_chain import Base, Section, epoch_proof
+from replication.node.storage.snapshots import Counts, snapshot_of
+from replication.node.storage.status_table import decode_item
+from replication.node.storage.store import Store
 from replication.protocol.ledger import quotas, sizes
 from replication.protocol.ledger.apply import replay_block
 from replication.protocol.ledger.state import EmptyHistory, FinishedProposal, State
+from replication.protocol.schema.audit_chain import ApprovedChange, AuditEventType, CommittedBallot, Entry
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import Checkpoint, read_checkpoint
-from replication.protocol.schema.records import (
-    ApprovedChange,
-    AuditEventType,
-    Block,
-    CommittedBallot,
-    Entry,
-    InclusionProof,
-    Signed,
-    Tally,
-)
+from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.status_list import Approver
+from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import Content, KeptBlock, ProposalRecord, SnapshotPart, kept_length
 from replication.protocol.verify.epochs import EpochProof
 
@@ -52,12 +50,16 @@ Sink = Callable[[int, bytes], None]
 
 def next_checkpoint(store: Store) -> EpochProof | None:
     """Return the proof of the oldest approved checkpoint whose blocks the store still has, or None."""
-    start = store.base.size
-    while found := store.entries(start, 1, AuditEventType.GOVERNANCE):
+    start = store.chain.base.size
+    while found := store.chain.entries(start, 1, AuditEventType.GOVERNANCE):
         [(height, entry)] = found
         checkpoint = read_checkpoint(bytes(entry.data.change)) if isinstance(entry.data, ApprovedChange) else None
-        if checkpoint is not None and checkpoint.height > store.base.height and (commit := store.block(height)[1]):
-            return epoch_proof(commit, store.entries_of(height), store.locate(entry.sequence)[1])
+        if (
+            checkpoint is not None
+            and checkpoint.height > store.chain.base.height
+            and (commit := store.chain.block(height)[1])
+        ):
+            return epoch_proof(commit, store.chain.entries_of(height), store.chain.locate(entry.sequence)[1])
         start = entry.sequence + 1
     return None
 
@@ -68,7 +70,9 @@ def build(store: Store, height: int, sink: Sink = lambda *_: None) -> Generator[
     state, counts = store.base_state(history)
     while state.height < height:
         history.size = state.size
-        state = replay_block(state, store.block(state.height + 1)[0].header, store.entries_of(state.height + 1))
+        state = replay_block(
+            state, store.chain.block(state.height + 1)[0].header, store.chain.entries_of(state.height + 1)
+        )
         counts.add(state)
         yield
     return (yield from _Builder(store, state, sink).run(counts))
@@ -82,7 +86,7 @@ class _EarlierHistory(EmptyHistory):
         self._store = store
 
     def finished(self, digest: str) -> FinishedProposal | None:
-        return self._store.finished_at(digest, self.size)
+        return self._store.proposals.finished_at(digest, self.size)
 
 
 class _Builder:
@@ -133,9 +137,9 @@ class _Builder:
         state = self._state
         number = 0
         query = "SELECT number, digest FROM proposals WHERE number > ? AND number <= ? ORDER BY number LIMIT 1"
-        while rows := self._store.query(query, number, state.proposals):
+        while rows := self._store.database.query(query, number, state.proposals):
             [(number, digest)] = rows
-            finished = self._store.finished_at(digest, state.size)
+            finished = self._store.proposals.finished_at(digest, state.size)
             if finished is not None and self._needs_record(finished):
                 self._add_record(finished)
             yield
@@ -145,21 +149,21 @@ class _Builder:
 
     def _add_record(self, finished: FinishedProposal) -> None:
         store = self._store
-        earlier = store.record(finished.number)
-        part = earlier.part if earlier else quotas.owner(quotas.payer(store.proposal_of(finished.entry))[-1])
+        earlier = store.chain.record(finished.number)
+        part = earlier.part if earlier else quotas.owner(quotas.payer(store.chain.proposal_of(finished.entry))[-1])
         is_needed = finished.number in self._in_force or self._is_redeemable(finished)
         is_kept = is_needed and (earlier is None or earlier.is_kept)
         record = ProposalRecord(Raw(encode(finished)), part, is_kept)
         length = self._add(Section.RECORDS + finished.number, record)
         self._surviving[part] += sizes.row_bytes(length) + sizes.index_bytes(finished.target)
         if is_kept:
-            tally = store.data(finished.tally, Tally)
+            tally = store.chain.data(finished.tally, Tally)
             self._keep(part, finished.entry, finished.tally)
             self._keep(part, *(vote.entry for vote in tally.votes.values()))
             self._keep(quotas.COMMON[0], *tally.excluded.values())
             for sequence in (*(item.entry for item in tally.approvals.values()), *(r.entry for r in finished.receipts)):
                 # As in `quotas.record_payer`, the voter that signed a record pays, or else the first voter.
-                signer = store.data(sequence, Signed).signer
+                signer = store.chain.data(sequence, Signed).signer
                 voter = signer if signer in self._state.epoch else self._state.epoch.ids[0]
                 self._keep(quotas.path(voter, quotas.Part.SHARE)[0], sequence)
 
@@ -173,7 +177,7 @@ class _Builder:
         state = self._state
         for item in sorted(state.open.values(), key=lambda item: item.number):
             self._keep(item.payer[-1], *item.entries)
-        changes = (decode(link, EpochProof).entry for link in self._store.epoch_proofs(0, state.epoch.number))
+        changes = (decode(link, EpochProof).entry for link in self._store.chain.epoch_proofs(0, state.epoch.number))
         self._keep(quotas.COMMON[0], *state.faulty.values(), *(entry.sequence for entry in changes))
 
     def _keep(self, part: str, *sequences: int) -> None:
@@ -182,14 +186,16 @@ class _Builder:
 
     def _add_blocks(self) -> Steps:
         height = 0
-        for height, sequences in groupby(sorted(self._kept), key=lambda sequence: self._store.locate(sequence)[0]):
-            self._add_block(height, [self._store.entry(sequence) for sequence in sequences])
+        for height, sequences in groupby(
+            sorted(self._kept), key=lambda sequence: self._store.chain.locate(sequence)[0]
+        ):
+            self._add_block(height, [self._store.chain.entry(sequence) for sequence in sequences])
             yield
         if height < self._state.height:  # The next block needs the header of this one.
             self._add_block(self._state.height, [])
 
     def _add_block(self, height: int, entries: list[Entry]) -> None:
-        length = self._add(Section.BLOCKS + height, self._store.merkle_paths(height, entries))
+        length = self._add(Section.BLOCKS + height, self._store.chain.merkle_paths(height, entries))
         self._length += kept_length(entries)
         n = self._state.epoch.n
         for entry in entries:
@@ -221,13 +227,13 @@ def prune(store: Store, until: float = math.inf) -> Steps:
 
 def _store_state(store: Store, decision: EpochProof, checkpoint: Checkpoint) -> Steps:
     """Write a checkpoint's state beside the current one, and then make it the store's base."""
-    proofs = store.epoch_proofs(0, decision.commit.record.epoch)
+    proofs = store.chain.epoch_proofs(0, decision.commit.record.epoch)
     lines = {Section.PROOFS + index: proof for index, proof in enumerate(proofs)} | {Section.DECISION: encode(decision)}
 
     def flush() -> None:
-        with store.maintenance():
+        with store.database.maintenance():
             for position, line in lines.items():
-                store.add_state_line(checkpoint.height, position, line)
+                store.chain.add_state_line(checkpoint.height, position, line)
         lines.clear()
 
     def collect(position: int, line: bytes) -> None:
@@ -239,13 +245,13 @@ def _store_state(store: Store, decision: EpochProof, checkpoint: Checkpoint) -> 
     if computed != checkpoint:
         raise InvariantError(f"this node computes another state than the checkpoint in {decision.entry.proposal_id}")
     flush()
-    with store.maintenance():
-        store.set_base(Base.at(store.block(checkpoint.height)[0].header, is_pruned=False))
+    with store.database.maintenance():
+        store.set_base(Base.at(store.chain.block(checkpoint.height)[0].header, is_pruned=False))
 
 
 def _delete_archived(store: Store) -> Steps:
     """Delete what the base replaces. Indexes go first, so that no reader follows one to a deleted entry."""
-    base = store.base
+    base = store.chain.base
     if base.is_pruned:
         return
     yield from _delete(store, "checkpoint", "rowid", "height < ?", base.height)
@@ -255,30 +261,30 @@ def _delete_archived(store: Store) -> Steps:
     blocks = "SELECT height FROM blocks WHERE height > ? AND height <= ? ORDER BY height LIMIT ?"
     yield from _visit(store, blocks, base.height, _prune_block)
     slots = "SELECT number FROM evidence WHERE number > ? AND slot < ? ORDER BY number LIMIT ?"
-    with store.maintenance():
+    with store.database.maintenance():
         boundary = store.disclosures.add_boundary()
     yield from _visit(store, slots, boundary, lambda store, number: store.disclosures.move_to_end(number))
     yield from _delete(store, "disclosures", "slot", "slot < ?", boundary)
-    while store.release_free_pages(STEP_ROWS):
+    while store.database.release_free_pages(STEP_ROWS):
         yield
-    with store.maintenance():
+    with store.database.maintenance():
         store.set_base(replace(base, is_pruned=True))
 
 
 def _delete(store: Store, table: str, key: str, condition: str, bound: int) -> Steps:
     rows = f"SELECT {key} FROM {table} WHERE {condition} LIMIT {STEP_ROWS}"  # noqa: S608  # constants
-    while store.query(rows, bound):
-        with store.maintenance():
-            store.query(f"DELETE FROM {table} WHERE ({key}) IN ({rows})", bound)  # noqa: S608  # constants
+    while store.database.query(rows, bound):
+        with store.database.maintenance():
+            store.database.query(f"DELETE FROM {table} WHERE ({key}) IN ({rows})", bound)  # noqa: S608  # constants
         yield
 
 
 def _visit(store: Store, query: str, bound: int, change: Callable[[Store, int], int]) -> Steps:
     """Apply `change`, which returns the bytes that it wrote, to each key that a paginated query selects."""
     key = 0
-    while rows := store.query(query, key, bound, STEP_ROWS):
+    while rows := store.database.query(query, key, bound, STEP_ROWS):
         written = 0
-        with store.maintenance():
+        with store.database.maintenance():
             for (key,) in rows:
                 written += change(store, key)
                 if written >= STEP_BYTES:
@@ -287,12 +293,14 @@ def _visit(store: Store, query: str, bound: int, change: Callable[[Store, int], 
 
 
 def _prune_proposal(store: Store, number: int) -> int:
-    record = store.record(number)
-    has_ended = store.query("SELECT 1 FROM proposals WHERE number = ? AND tally < ?", number, store.base.size)
+    record = store.chain.record(number)
+    has_ended = store.database.query(
+        "SELECT 1 FROM proposals WHERE number = ? AND tally < ?", number, store.chain.base.size
+    )
     if not has_ended or (record is not None and record.is_kept):
         return 0
     statement = "DELETE FROM proposals" if record is None else "UPDATE proposals SET archived = 1"
-    store.query(f"{statement} WHERE number = ?", number)
+    store.database.query(f"{statement} WHERE number = ?", number)
     evidence = store.disclosures.get(number)
     store.disclosures.erase([number])
     # Count one page for each of the two indexes with random keys, in which deleted rows rarely share a page.
@@ -300,15 +308,15 @@ def _prune_proposal(store: Store, number: int) -> int:
 
 
 def _prune_block(store: Store, height: int) -> int:
-    block, _ = store.block(height)
-    [(first, certificate)] = store.query("SELECT first, certificate FROM blocks WHERE height = ?", height)
-    line = store.state_line(Section.BLOCKS + height)
+    block, _ = store.chain.block(height)
+    [(first, certificate)] = store.database.query("SELECT first, certificate FROM blocks WHERE height = ?", height)
+    line = store.chain.state_line(Section.BLOCKS + height)
     kept = set() if line is None else {first + index for index, _ in decode(line, KeptBlock).paths}
     for sequence in set(range(first, block.header.size)) - kept:
-        store.query("DELETE FROM entries WHERE sequence = ?", sequence)
+        store.database.query("DELETE FROM entries WHERE sequence = ?", sequence)
     # SQLite merges sparse pages after a deletion, but not after an update.
-    store.query("DELETE FROM blocks WHERE height = ?", height)
+    store.database.query("DELETE FROM blocks WHERE height = ?", height)
     if line is not None:
         row = height, first, encode(Block(block.header, Raw(b"[]"))), certificate
-        store.query("INSERT INTO blocks VALUES (?, ?, ?, ?)", *row)
+        store.database.query("INSERT INTO blocks VALUES (?, ?, ?, ?)", *row)
     return 3 * len(block.text) + sizes.PAGE_BYTES

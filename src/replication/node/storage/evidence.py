@@ -14,21 +14,23 @@ rebalancing. After a checkpoint, the remaining evidence is appended again, and t
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Raw
 
 from replication._util.codec import decode
-from replication.protocol.schema.records import Block, Disclosure, attachment_digest
+from replication.node.storage.database import Database
+from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.evidence import Disclosure, attachment_digest
 
-TABLES: Final = """
-CREATE TABLE evidence (number INTEGER PRIMARY KEY, height INTEGER NOT NULL, time_ms INTEGER NOT NULL,
-    digest TEXT NOT NULL, slot INTEGER);
-CREATE INDEX evidence_of_block ON evidence (height);
-CREATE INDEX missing ON evidence (height) WHERE slot IS NULL;
-CREATE TABLE disclosures (slot INTEGER PRIMARY KEY, line BLOB NOT NULL);
+NEEDS_EVIDENCE: Final = (
+    "status = 'open' OR EXISTS (SELECT 1 FROM status_list WHERE type = 'pendingaction' AND proposal = proposals.number)"
+)
+"""The SQL condition that matches the proposals whose evidence is kept regardless of age (§16).
+
+Voters need the evidence of open proposals, and executors need the evidence of pending actions. A proposal that
+stops matching never matches again. The evidence of the grants in force is kept too, but they have no table.
 """
 
 BOUNDARY_ROWS: Final = 4096
@@ -46,24 +48,16 @@ class Disclosures:
     Methods that write must run inside the store's transaction.
 
     Args:
-        connection: The store's database connection.
-        guarded: `Store.guarded`, which wraps every read and translates its errors.
-        needed: An SQL condition on the `proposals` table that matches evidence to keep regardless of age.
+        database: The node's database.
         granted: A function that returns the proposal numbers of the grants in force, whose evidence is also kept.
     """
 
-    def __init__(
-        self,
-        connection: sqlite3.Connection,
-        guarded: Callable[[Callable[[], Any]], Any],
-        needed: str,
-        granted: Callable[[], Container[int]],
-    ) -> None:
-        self._connection = connection
-        self._guarded = guarded
+    def __init__(self, database: Database, granted: Callable[[], Container[int]]) -> None:
+        self._connection = database.connection
+        self._guarded = database.guarded
         self._granted = granted
         # The first parameter of each query is the cutoff. A permit needs the evidence of a call after its approval.
-        kept = f"approved_ms >= ?1 OR {needed}"
+        kept = f"approved_ms >= ?1 OR {NEEDS_EVIDENCE}"
         self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({kept}))"  # noqa: S608  # a constant
 
     def get(self, number: int) -> Disclosure | None:

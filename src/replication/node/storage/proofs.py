@@ -8,50 +8,40 @@ The proofs are decision certificates, and proofs that the Merkle root of a voter
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 
 from replication._util.codec import decode, encode
 from replication._util.limits import parse_proposal_id
-from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_lines
-from replication.protocol.crypto.merkle import Tree, leaf_hash
-from replication.protocol.schema.records import (
-    Commit,
-    CommittedBallot,
-    Disclosure,
-    Entry,
-    Equivocation,
-    InclusionProof,
-    QuorumCertificate,
-    SignedBallot,
-    Tally,
-    Vote,
-)
+from replication.node.storage.store import Store
+from replication.protocol.schema.audit_chain import CommittedBallot, Equivocation
+from replication.protocol.schema.ballots import InclusionProof, SignedBallot
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.epochs import EpochProof
 from replication.protocol.verify.export import Export
-from replication.protocol.verify.permits import RootProof
 
 
 def decision_certificate(store: Store, number: int) -> bytes | None:
     """Return a proposal's decision certificate as a line of JSON, or None if it is unknown, open or archived."""
-    row = store.row(number)
+    row = store.proposals.row(number)
     if row is None or row.tally is None:
         return None
-    height, index = store.locate(row.tally)
-    block, commit = store.block(height)
+    height, index = store.chain.locate(row.tally)
+    block, commit = store.chain.block(height)
     if commit is None:
         return None
-    entry = store.entry(row.tally)
-    inclusion = store.merkle_paths(height, [entry])
+    entry = store.chain.entry(row.tally)
+    inclusion = store.chain.merkle_paths(height, [entry])
     proof = EpochProof(commit, entry, index, inclusion.size, inclusion.paths[0][1])
     return certificate_of(store, row.entry, proof, epoch_proofs(store, block.header.epoch))
 
 
 def certificate_of(store: Store, proposed: int, proof: EpochProof, epochs: Iterable[EpochProof]) -> bytes:
     """Return a decision certificate. `proposed` is the proposal's sequence number, and `proof` proves its tally."""
-    tally = store.data(proof.entry.sequence, Tally)
+    tally = store.chain.data(proof.entry.sequence, Tally)
     disclosure = store.disclosures.get(parse_proposal_id(proof.entry.proposal_id))
     certificate = DecisionCertificate(
         cluster=store.genesis.cluster,
@@ -60,37 +50,21 @@ def certificate_of(store: Store, proposed: int, proof: EpochProof, epochs: Itera
         index=proof.index,
         size=proof.size,
         path=proof.path,
-        proposal=store.data(proposed, InclusionProof),
+        proposal=store.chain.data(proposed, InclusionProof),
         votes=tuple(
-            _vote(store.data(vote.entry, CommittedBallot).ballot, tally.proposal) for vote in tally.votes.values()
+            _vote(store.chain.data(vote.entry, CommittedBallot).ballot, tally.proposal) for vote in tally.votes.values()
         ),
-        equivocations=tuple(store.data(sequence, Equivocation) for sequence in tally.excluded.values()),
+        equivocations=tuple(store.chain.data(sequence, Equivocation) for sequence in tally.excluded.values()),
         epochs=tuple(epochs),
         disclosure=None if disclosure is None else disclosure.without_excerpts(),  # Permits contain the certificate.
-        approvals=tuple(store.approval_of(tally.approvals[name].entry) for name in sorted(tally.approvals)),
+        approvals=tuple(store.chain.approval_of(tally.approvals[name].entry) for name in sorted(tally.approvals)),
     )
     return encode(certificate) + b"\n"
 
 
 def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProof]:
     """Return the proofs of all epoch changes from epoch `first` to the start of `epoch`."""
-    return (decode(link, EpochProof) for link in store.epoch_proofs(first, epoch))
-
-
-def root_proof(store: Store, sequence: int) -> RootProof | None:
-    """Return the proof that the audit log contains an entry, or None if this node does not have that entry."""
-    if not store.base.size <= sequence < store.state.size:
-        return None
-    height, index = store.locate(sequence)
-    commit, entries, tree = _provable_block(store, height)
-    path = tuple(node.hex() for node in tree.path(index))
-    return None if commit is None else RootProof(commit, entries[index], index, len(entries), path)
-
-
-@lru_cache(maxsize=2)  # The calls that one block has charged ask for their proofs together.
-def _provable_block(store: Store, height: int) -> tuple[QuorumCertificate[Commit] | None, list[Entry], Tree]:
-    entries = store.entries_of(height)
-    return store.block(height)[1], entries, Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries])
+    return (decode(link, EpochProof) for link in store.chain.epoch_proofs(first, epoch))
 
 
 def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:
@@ -101,17 +75,18 @@ def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:
     Raises:
         ArchivedError: A new checkpoint has replaced lines that were not read yet.
     """
-    store.query("PRAGMA shrink_memory")  # Cached pages would hide damage on the disk from the export's verifier.
-    base = store.base.height
-    last = store.head()[0] if until is None else store.block(until)[0].header
+    # Cached pages would hide damage on the disk from the export's verifier.
+    store.database.query("PRAGMA shrink_memory")
+    base = store.chain.base.height
+    last = store.chain.head()[0] if until is None else store.chain.block(until)[0].header
     yield encode(Export(last.cluster, last.height, last.size, last.head, base)) + b"\n"
     for line in state_lines(store, base):
         yield line + b"\n"
     for height in range(base + 1 if base else 0, last.height + 1):
-        block, commit = store.block(height)
+        block, commit = store.chain.block(height)
         header = block.header if commit is None else None
         disclosures = tuple(decode(bytes(line), Disclosure) for line in store.disclosures.of_block(height))
-        yield encode(ExportedBlock(tuple(store.entries_of(height)), commit, header, disclosures)) + b"\n"
+        yield encode(ExportedBlock(tuple(store.chain.entries_of(height)), commit, header, disclosures)) + b"\n"
 
 
 def _vote(ballot: SignedBallot, digest: str) -> InclusionProof[Vote]:

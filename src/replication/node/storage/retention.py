@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication.node.storage.evidence import Disclosures
-from replication.protocol.schema.records import Block
+from replication.protocol.schema.blocks import Block
 
 STEP_MS: Final = 200
 """The delay between two erasure steps, and between two checks for missing evidence."""

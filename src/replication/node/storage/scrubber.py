@@ -11,33 +11,21 @@ from collections.abc import Iterator
 
 from replication._util.codec import decode, encode
 from replication._util.limits import parse_proposal_id
-from replication.node.storage.database import (
-    NEEDS_EVIDENCE,
-    ROW_COLUMNS,
-    ProposalRow,
-    Store,
-    claim_column,
-    epoch_proof,
-    genesis_entry,
-    genesis_header,
-    late_key,
-    read_row,
-)
+from replication.node.storage.audit_chain import epoch_proof, genesis_entry, genesis_header
+from replication.node.storage.evidence import NEEDS_EVIDENCE
+from replication.node.storage.proposal_index import ROW_COLUMNS, ProposalRow, claim_column, late_key, read_row
 from replication.node.storage.state_transfer import state_lines
+from replication.node.storage.store import Store
 from replication.protocol.ledger.apply import replay_block
 from replication.protocol.ledger.state import EmptyHistory, FinishedProposal, State
 from replication.protocol.ordering.messages import check_certificate
-from replication.protocol.schema.records import (
-    Commit,
-    CommittedBallot,
-    Entry,
-    InclusionProof,
-    Receipt,
-    SaltedDigest,
-    Signed,
-    Tally,
-    TallyCause,
-)
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Commit
+from replication.protocol.schema.commands import Receipt
+from replication.protocol.schema.evidence import SaltedDigest
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import Tally, TallyCause
 from replication.protocol.verify.checkpoint import ProposalRecord, StateVerifier
 
 
@@ -49,7 +37,7 @@ def scrub(store: Store) -> Iterator[int]:
     Raises:
         StoreDamagedError: The database is corrupt. The store then rejects all further use.
     """
-    base = store.base
+    base = store.chain.base
     if not base.is_pruned:
         return
     verifier = StateVerifier(store.genesis)
@@ -60,46 +48,50 @@ def scrub(store: Store) -> Iterator[int]:
             _check_approval_time(store, decode(bytes(line.summary), FinishedProposal))
 
     while base.height and not verifier.is_complete:
-        store.guarded(check_line)
+        store.database.guarded(check_line)
         yield base.height
-        if store.base != base:
+        if store.chain.base != base:
             return
-    scrubber = store.guarded(lambda: _Scrubber(store))
-    while scrubber.height < store.last_height() and store.base == base:
-        store.guarded(scrubber.next_block)
-        if scrubber.height == store.last_height():
-            store.guarded(scrubber.finish)
+    scrubber = store.database.guarded(lambda: _Scrubber(store))
+    while scrubber.height < store.chain.last_height() and store.chain.base == base:
+        store.database.guarded(scrubber.next_block)
+        if scrubber.height == store.chain.last_height():
+            store.database.guarded(scrubber.finish)
         yield scrubber.height
 
 
 def _check_approval_time(store: Store, finished: FinishedProposal) -> None:
     expected = store.state.corrected_ms(finished.decided_ms, finished.tally) if finished.is_approved_call else None
-    rows = store.query("SELECT approved_ms, claim FROM proposals WHERE number = ?", finished.number)
+    rows = store.database.query("SELECT approved_ms, claim FROM proposals WHERE number = ?", finished.number)
     if rows != [(expected, claim_column(finished.claim))]:
         raise ValueError(f"the index of approved calls does not match {finished.id}")
 
 
 class _Scrubber:
     def __init__(self, store: Store) -> None:
-        self.height = store.base.height
+        self.height = store.chain.base.height
         self._store = store
         self._state, _ = store.base_state(EmptyHistory())
-        self._parent = (store.block(self.height)[0].header if self.height else genesis_header(store.genesis)).hash
+        self._parent = (store.chain.block(self.height)[0].header if self.height else genesis_header(store.genesis)).hash
         self._rows = Counter(epochs=self._state.epoch.revision)
         earlier = self._state.proposals
-        self._rows["proposals"] = store.query("SELECT COUNT(*) FROM proposals WHERE number <= ?", earlier)[0][0]
-        for (reports,) in store.query("SELECT reports FROM proposals WHERE number <= ? AND reports <> ''", earlier):
-            self._rows["reports"] += sum(int(report) < store.base.size for report in reports.split())
+        self._rows["proposals"] = store.database.query("SELECT COUNT(*) FROM proposals WHERE number <= ?", earlier)[0][
+            0
+        ]
+        for (reports,) in store.database.query(
+            "SELECT reports FROM proposals WHERE number <= ? AND reports <> ''", earlier
+        ):
+            self._rows["reports"] += sum(int(report) < store.chain.base.size for report in reports.split())
 
     def next_block(self) -> None:
         """Verify the next block and its index rows."""
         store = self._store
         height = self.height + 1
-        block, certificate = store.block(height)
+        block, certificate = store.chain.block(height)
         header = block.header
-        entries = store.entries_of(height)
+        entries = store.chain.entries_of(height)
         draft = replay_block(self._state, header, entries)
-        if store.query("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
+        if store.database.query("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
             raise ValueError(f"the index has the wrong first audit entry for block {height}")
         if (header.height, header.parent) != (height, self._parent) or not block.is_whole:
             raise ValueError(f"block {height} does not match its header")
@@ -108,13 +100,13 @@ class _Scrubber:
         check_certificate(certificate, Commit, store.genesis.cluster, self._state.epoch)
         if draft.epoch.digest != self._state.epoch.digest:
             self._rows["epochs"] += 1
-            if store.epoch_proofs(header.epoch, header.epoch + 1) != [encode(epoch_proof(certificate, entries))]:
+            if store.chain.epoch_proofs(header.epoch, header.epoch + 1) != [encode(epoch_proof(certificate, entries))]:
                 raise ValueError(f"the stored proof for the end of epoch {header.epoch} does not match block {height}")
         for entry in entries:
             self._check_index(entry, draft)
         # Check only the changed items, because checking the whole status list would stall the node.
         for key, _ in draft.status_list.changes_since(self._state.status_list):
-            store.check_status_list_row(key)
+            store.status_table.check_row(store.state.status_list, key)
         self.height = height
         self._state = draft
         self._parent = header.hash
@@ -127,7 +119,7 @@ class _Scrubber:
             self._rows["proposals"] += 1
             number = parse_proposal_id(entry.proposal_id)
             proposal = data.item
-            rows = store.query(
+            rows = store.database.query(
                 "SELECT digest, request_id, action, target, entry, claim FROM proposals WHERE number = ?",
                 number,
             )
@@ -149,7 +141,7 @@ class _Scrubber:
             keys = [entry.actor_id, *(late_key(name) for name in data.proposals if name and data.ballot.is_late)]
             self._rows["ballots"] += len(keys)
             query = "SELECT 1 FROM ballots WHERE voter = ? AND entry = ?"
-            is_consistent = all(store.query(query, key, sequence) for key in keys)
+            is_consistent = all(store.database.query(query, key, sequence) for key in keys)
         else:
             is_consistent = True
         if not is_consistent:
@@ -161,8 +153,8 @@ class _Scrubber:
         The evidence may have been erased only if it is no longer needed.
         """
         store = self._store
-        rows = store.query("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
-        is_needed = store.query(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant
+        rows = store.database.query("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
+        is_needed = store.database.query(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant
         time_ms = store.state.corrected_ms(draft.time_ms, draft.size - 1)
         is_granted = number in store.state.grants.by_number
         if (rows or is_needed or is_granted) and rows != [(draft.height, time_ms, salted.digest)]:
@@ -171,7 +163,7 @@ class _Scrubber:
 
     def _row(self, entry: Entry, digest: str) -> ProposalRow:
         query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE digest = ? AND number = ?"  # noqa: S608  # constants
-        row = next(map(read_row, self._store.query(query, digest, parse_proposal_id(entry.proposal_id))), None)
+        row = next(map(read_row, self._store.database.query(query, digest, parse_proposal_id(entry.proposal_id))), None)
         if row is None:
             raise ValueError(f"proposal {digest} is missing from the index")
         return row
@@ -179,13 +171,13 @@ class _Scrubber:
     def finish(self) -> None:
         """Check that the genesis entry is intact and that the indexes contain no extra rows."""
         store = self._store
-        if store.entry(0) != genesis_entry(store.genesis):
+        if store.chain.entry(0) != genesis_entry(store.genesis):
             raise ValueError("the genesis entry is missing from the audit log or was modified")
         self._rows["status_list"] = sum(bucket.count for bucket in self._state.status_list.buckets)
         for table in ("proposals", "status_list", "ballots", "epochs"):
-            if store.query(f"SELECT COUNT(*) FROM {table}") != [(self._rows[table],)]:  # noqa: S608  # names from the line above
+            if store.database.query(f"SELECT COUNT(*) FROM {table}") != [(self._rows[table],)]:  # noqa: S608  # names from the line above
                 raise ValueError(f"the number of rows in table {table} does not match the audit log")
-        reported = store.query(
+        reported = store.database.query(
             "SELECT TOTAL(LENGTH(reports) - LENGTH(REPLACE(reports, ' ', '')) + (reports <> '')) FROM proposals"
         )
         if reported != [(self._rows["reports"],)]:

@@ -17,12 +17,16 @@ from replication._util.files import sync_directory
 from replication._util.limits import parse_proposal_id
 from replication.errors import VerificationError
 from replication.node.errors import StoreDamagedError
-from replication.node.storage.database import INSERT_PROPOSAL, Base, Section, Store, Write, finished_row
+from replication.node.storage.audit_chain import Base, Section
+from replication.node.storage.proposal_index import INSERT_PROPOSAL, finished_row
+from replication.node.storage.store import Store, Write
 from replication.node.storage.volume import delete_database
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Block, Header
+from replication.protocol.schema.evidence import SaltedDigest
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Block, Header, InclusionProof, SaltedDigest
 from replication.protocol.verify.checkpoint import (
     ExportedBlock,
     KeptBlock,
@@ -48,11 +52,15 @@ def state_page(store: Store, height: int, position: int) -> tuple[list[bytes], i
     Raises:
         ArchivedError: A newer checkpoint has replaced the state.
     """
-    store.require_block(height + 1)
+    store.chain.require_block(height + 1)
     query = "SELECT position, line FROM checkpoint WHERE height = ? AND position >= ? ORDER BY position LIMIT 1"
     lines: list[bytes] = []
     size = 0
-    while size < PAGE_BYTES and height == store.base.height and (rows := store.query(query, height, position)):
+    while (
+        size < PAGE_BYTES
+        and height == store.chain.base.height
+        and (rows := store.database.query(query, height, position))
+    ):
         [(position, line)] = rows
         is_block = position >= Section.BLOCKS
         added = [line, _kept_block(store, position - Section.BLOCKS, decode(line, KeptBlock))] if is_block else [line]
@@ -71,8 +79,8 @@ def state_lines(store: Store, height: int) -> Iterator[bytes]:
 
 
 def _kept_block(store: Store, height: int, kept: KeptBlock) -> bytes:
-    block, commit = store.block(height)
-    entries = tuple(store.entry(block.header.size - kept.size + index) for index, _ in kept.paths)
+    block, commit = store.chain.block(height)
+    entries = tuple(store.chain.entry(block.header.size - kept.size + index) for index, _ in kept.paths)
     numbers = (parse_proposal_id(entry.proposal_id) for entry in entries if isinstance(entry.data, InclusionProof))
     return encode(ExportedBlock(entries, commit, disclosures=tuple(filter(None, map(store.disclosures.get, numbers)))))
 
@@ -112,7 +120,7 @@ class Installer:
             UpgradeNeededError: The state is from a protocol version that this release does not support.
             StorageError: The database cannot be written.
         """
-        with self._store.maintenance() as connection:
+        with self._store.database.maintenance() as connection:
             for raw in lines:
                 require(not self.is_complete, "further lines follow the state of the checkpoint")
                 self._verifier.epoch_chain.require_supported(self._known)
@@ -155,7 +163,7 @@ class Installer:
         require(self._verifier.checkpoint.height > self._after.height, "the checkpoint is not ahead of this node")
 
     def _add_line(self, position: int, line: StateLine) -> None:
-        self._store.add_state_line(self._verifier.checkpoint.height, position, encode(line))
+        self._store.chain.add_state_line(self._verifier.checkpoint.height, position, encode(line))
 
     def _insert_block(self, connection: sqlite3.Connection, exported: ExportedBlock) -> None:
         header = self._verifier.header
@@ -200,12 +208,12 @@ def adopt_fetched(path: Path, genesis: Genesis) -> None:
         return
     with closing(Store.open(path, genesis)) as old, closing(Store.open(fetched, genesis)) as new:
         is_ahead = new.state.height > old.state.height
-        signed = decode(old.hard_state("signed"), SafetyState)
+        signed = decode(old.hard_state.get("signed"), SafetyState)
         if signed.epoch < new.state.epoch.number:
             signed = SafetyState(new.state.epoch.number, signed.incarnation)
-        promises = old.hard_state_with_prefix("vote ") | old.hard_state_with_prefix("body ")
+        promises = old.hard_state.with_prefix("vote ") | old.hard_state.with_prefix("body ")
         new.write(Write(hard_state={**promises, "signed": encode(signed)}))
-        new.empty_write_ahead_log()
+        new.database.empty_write_ahead_log()
     if is_ahead:
         fetched.replace(path)
     else:

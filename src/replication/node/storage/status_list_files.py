@@ -8,10 +8,11 @@ from hashlib import sha256
 from typing import Final
 
 from replication._util.codec import encode
-from replication.node.storage.database import Store
 from replication.node.storage.proofs import epoch_proofs
+from replication.node.storage.store import Store
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.records import HeadAttestation, QuorumCertificate
+from replication.protocol.schema.blocks import HeadAttestation
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.schema.status_list import Bucket
 from replication.protocol.verify.epochs import EpochsFile
 from replication.protocol.verify.status_list import HEAD_FILE, StatusListHead, file_name
@@ -66,8 +67,8 @@ class StatusListFiles:
                 self._version = version
             return self._head
         if match := _COMMIT_FILE.fullmatch(name):
-            is_stored = store.base.height < int(match[1]) <= store.state.height
-            return encode(store.block(int(match[1]))[1]) if is_stored else None
+            is_stored = store.chain.base.height < int(match[1]) <= store.state.height
+            return encode(store.chain.block(int(match[1]))[1]) if is_stored else None
         content = self._files.get(name)
         if isinstance(content, Bucket):
             return content.text
@@ -78,7 +79,7 @@ class StatusListFiles:
         epoch = store.state.epoch.number
         if self._epochs[0] != epoch:
             self._epochs = epoch, encode(EpochsFile(store.genesis.cluster, tuple(epoch_proofs(store, epoch)))) + b"\n"
-        head = StatusListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], attestation)
+        head = StatusListHead(sha256(self._epochs[1]).hexdigest(), store.chain.head()[1], attestation)
         self._publish(file_name("epochs", head.epochs), self._epochs[1])
         self._publish(file_name("digests", status_list.root), status_list.digests)
         buckets = list(status_list.walk())

@@ -14,10 +14,16 @@ from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication._util.turns import in_turns
 from replication.policy.checks.findings import Finding
-from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.grants import MAX_VALUE_BYTES
-from replication.protocol.schema.records import MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
 from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.tool_calls.call_details import shorten
+from replication.protocol.schema.tool_calls.commands import MAX_REASON
+from replication.protocol.schema.tool_calls.explanations import (
+    MAX_EXPLANATION_BYTES,
+    Explanation,
+    FindingRecord,
+    Passage,
+)
+from replication.protocol.schema.tool_calls.grants import MAX_VALUE_BYTES
 
 MAX_NAME_BYTES: Final = 80
 MAX_TEXT_BYTES: Final = 300

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from replication.protocol.schema.grants import Grantable
-from replication.protocol.schema.records import Cause
+from replication.protocol.schema.tool_calls.explanations import Cause
+from replication.protocol.schema.tool_calls.grants import Grantable
 
 
 @dataclass(frozen=True, slots=True)

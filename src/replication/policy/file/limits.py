@@ -1,4 +1,4 @@
-"""The limits of a policy file, and what one tool call adds to each. `protocol.ledger.totals` keeps the totals.
+"""The limits of a policy file, and what one tool call adds to each. The ledger keeps the totals.
 
 A limit's expressions take linear time, because the node evaluates them in its own process.
 """
@@ -26,8 +26,8 @@ from replication.policy.file.document import Keys
 from replication.policy.file.format import MAX_AMOUNT, LimitTable
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.tool_rules import explain_failure
-from replication.protocol.schema.permits import PermitRequest
-from replication.protocol.schema.records import AMOUNT_UNIT, Charge, format_amount
+from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge, format_amount
+from replication.protocol.schema.tool_calls.permits import PermitRequest
 
 MAX_VALUE_BYTES: Final = 80
 """The length of a value of `per` above which a digest replaces its end."""

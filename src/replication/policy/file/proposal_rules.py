@@ -7,8 +7,8 @@ from typing import Final
 
 from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.engine import ProposalInput
-from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.policy.file.loading import LoadedFile
+from replication.policy.result import Answer, Diagnostic, Evaluation
 
 NO_MATCH: Final = Evaluation(Answer.NONE, "no rule matched")
 

@@ -15,7 +15,7 @@ from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.origin.passages import Search, Source, quote_sources
 from replication.policy.engine import own_location
-from replication.policy.evaluation import Answer, Diagnostic, Evaluation
+from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")

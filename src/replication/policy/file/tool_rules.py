@@ -11,10 +11,10 @@ from agent_consensus.formats.tags import ValuePath
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.origin.check import naming_keys
-from replication.policy.evaluation import Diagnostic
 from replication.policy.file.format import RULE, as_rules
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.report import Report
+from replication.policy.result import Diagnostic
 
 _PLAIN_REASONS: Final = {
     "true": "the policy objects to every call of this tool",

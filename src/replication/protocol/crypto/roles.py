@@ -16,9 +16,7 @@ from urllib.parse import quote, unquote
 
 from agent_consensus.formats.names import AGENT_FORM, is_family
 from replication._util.names import is_voter_id
-from replication.protocol.errors import (
-    CertificateMalformedError,
-)
+from replication.protocol.errors import CertificateMalformedError
 
 _SCHEME: Final = "acp:"
 _AGENT_SCHEME: Final = "acp-agent:"

@@ -10,13 +10,17 @@ from collections.abc import Sequence
 
 from replication.errors import InvariantError
 from replication.protocol.ledger.admission import AdmissionCache, attach
-from replication.protocol.ledger.execution import Execution, execute, select
+from replication.protocol.ledger.execution import Execution, execute
 from replication.protocol.ledger.results import CheckResult, CommandOutcome, Reason, refused
+from replication.protocol.ledger.selection import select
 from replication.protocol.ledger.state import State
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AHEAD_MS, check_command
 from replication.protocol.ordering.application import Command, Selection
+from replication.protocol.schema.ballots import SignedBatch
+from replication.protocol.schema.commands import Relay
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import ChargeRequest, Relay, Signed, SignedBatch
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.commands import ChargeRequest
 
 
 class VotingApplication:

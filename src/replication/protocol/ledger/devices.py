@@ -11,7 +11,7 @@ from typing import Final
 
 from replication.protocol.crypto.keys import validate_public_key
 from replication.protocol.errors import KeyRefusedError
-from replication.protocol.schema.records import AddDevice, Device, DeviceSigned, RemoveDevice
+from replication.protocol.schema.approvers import AddDevice, Device, DeviceSigned, RemoveDevice
 from replication.protocol.schema.status_list import Approver, EnrolledDevice
 
 MAX_DEVICES: Final = 8

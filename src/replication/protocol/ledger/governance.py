@@ -11,6 +11,7 @@ from replication.consensus.rules import Poll
 from replication.protocol.errors import ChangeError
 from replication.protocol.ledger import devices, quotas
 from replication.protocol.ledger.state import State
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -23,12 +24,8 @@ from replication.protocol.schema.epochs import (
     UpdateRules,
     apply_change,
 )
-from replication.protocol.schema.records import (
-    EnrollApprover,
-    Inline,
-    Proposal,
-    RemoveApprover,
-)
+from replication.protocol.schema.evidence import Inline
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 
 MAX_OPEN_CHANGES: Final = 4

@@ -39,17 +39,11 @@ from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
 from replication.protocol.ledger import sizes
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import Payer, State
-from replication.protocol.schema.records import (
-    ChargedCall,
-    ChargeRequest,
-    Proposal,
-    Receipt,
-    Rejoin,
-    Relay,
-    RemoveDevice,
-    Signed,
-    VerdictRoot,
-)
+from replication.protocol.schema.approvers import RemoveDevice
+from replication.protocol.schema.commands import Receipt, Rejoin, Relay
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.commands import ChargedCall, ChargeRequest, VerdictRoot
 
 
 class Part(StrEnum):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from replication.protocol.schema.records import TallyCause
+from replication.protocol.schema.tally import TallyCause
 
 if TYPE_CHECKING:  # Clients need the reasons, but not the ledger.
     from replication.protocol.ledger.state import RecordedVote
@@ -251,3 +251,19 @@ def internal_error(error: Exception) -> CommandOutcome:
     """Return the outcome of a command whose processing raised an unexpected exception."""
     message = f"the ledger raised an unexpected error while processing the command. Report this bug: {error!r:.200}"
     return refused(Reason.INTERNAL_RULE_ERROR, message)
+
+
+def reject(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> CheckResult:
+    """Return a permanent rejection, which no later block can reverse."""
+    return CheckResult(refused(reason, message, proposal_id, entry), final=True)
+
+
+def duplicate(description: str, proposal_id: str, entry: int) -> CheckResult:
+    """Return the successful result for an item that is already committed."""
+    message = f"{description} is already in the audit log"
+    return CheckResult(CommandOutcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
+
+
+def defer(reason: Reason, message: str, proposal_id: str = "") -> CheckResult:
+    """Return a temporary rejection for an item that a later block may accept."""
+    return CheckResult(refused(reason, message, proposal_id))

@@ -13,7 +13,8 @@ from typing import Final
 
 from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.protocol.schema.records import Proposal, SaltedDigest, Vote
+from replication.protocol.schema.evidence import SaltedDigest
+from replication.protocol.schema.proposals import Proposal, Vote
 
 PAGE_BYTES: Final = 4096
 

@@ -11,6 +11,7 @@ lists the data to write and then the messages to send.
 The core:
 
 * `replica`: the state machine, which proposes, prepares, locks, commits and changes views.
+* `coordinator`: sends signed votes and other commands to the coordinator, which builds a block of them.
 * `safety_rules`: the signing of binding statements, and the hard state that prevents equivocation.
 * `messages`: the message types, their limits, and the verification of certificates.
 * `validation`: the checks of a proposed block.
@@ -18,7 +19,7 @@ The core:
 
 The supporting components:
 
-* `block_builder`, `mempool` and `batching`: pending commands, censorship detection and block assembly.
+* `mempool` and `batching`: the pending commands, the detection of censorship, and how long to wait for more.
 * `pacemaker`: adaptive timeouts, and every reason to suspect a coordinator.
 * `recovery`: the checks after a restart from a lost or outdated disk.
 * `equivocation`: the detection of conflicting statements.

@@ -10,8 +10,9 @@ from collections import defaultdict
 
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.ordering.messages import require_signed
+from replication.protocol.schema.blocks import Commit, HeadAttestation, Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Commit, HeadAttestation, Header, QuorumCertificate, Signed
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 
 class Freshness:

@@ -19,28 +19,22 @@ from replication._util.codec import Digest, Number, TaggedStruct, cached, decode
 from replication._util.errors import MalformedError
 from replication.protocol.errors import ProofError
 from replication.protocol.ordering.application import Command
-from replication.protocol.ordering.limits import (
-    LARGEST_MESSAGE_BYTES,
-    OFFER_BYTES,
-    PROOF_BYTES,
-)
-from replication.protocol.schema.epochs import MAX_VOTERS, Epoch
-from replication.protocol.schema.records import (
-    MAX_ITEMS,
-    Ballot,
-    Batch,
+from replication.protocol.ordering.limits import LARGEST_MESSAGE_BYTES, OFFER_BYTES, PROOF_BYTES
+from replication.protocol.schema.blocks import (
     Block,
     Commit,
-    Disclosure,
     HeadAttestation,
     NewView,
     Prepare,
     Propose,
-    QuorumCertificate,
-    Signed,
     Suspect,
     Timeout,
 )
+from replication.protocol.schema.commands import Ballot, Batch
+from replication.protocol.schema.epochs import MAX_VOTERS, Epoch
+from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.fields import MAX_ITEMS
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 _WRAPPING_BYTES: Final = 64
 """An upper bound on the bytes that an offer adds to its command, or that an agenda adds to its offers."""

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from replication.protocol.ordering.messages import TimeoutMessage
+from replication.protocol.schema.blocks import Suspect
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Signed, Suspect
+from replication.protocol.schema.signatures import Signed
 
 
 @dataclass(frozen=True)
@@ -245,9 +246,8 @@ class Pacemaker:
         The cumulative sum of delays beyond `latency_target_ms` detects a coordinator that is always slow, but never
         slow enough for a timeout (CUSUM: E. S. Page, Biometrika 41, 1954).
         """
-        late_ms = (
-            min(waited_ms, self._settings.busy_timeout_ms) - entries - self.latency_target_ms
-        )  # A full block takes longer, so each entry is allowed one extra millisecond.
+        # A full block takes longer, so each entry is allowed one extra millisecond.
+        late_ms = min(waited_ms, self._settings.busy_timeout_ms) - entries - self.latency_target_ms
         self._excess_delay_ms = max(0, self._excess_delay_ms + late_ms)
 
     @property

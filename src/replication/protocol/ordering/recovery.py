@@ -13,8 +13,10 @@ from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.ordering import limits
 from replication.protocol.ordering.application import Application
 from replication.protocol.ordering.safety_rules import SafetyRules, SafetyState, position_of
+from replication.protocol.schema.blocks import Commit, Prepare, Propose, Timeout
+from replication.protocol.schema.commands import Rejoin
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Commit, Prepare, Propose, Rejoin, Signed, Timeout
+from replication.protocol.schema.signatures import Signed
 
 
 class RestartRecovery:

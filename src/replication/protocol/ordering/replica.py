@@ -1,14 +1,26 @@
 """The replica: the state machine that runs the ordering protocol for one voter.
 
-`§4` means section 4 of deploy/docs/reference/PROTOCOL.md, which also defines the terms floor, lock, justification and
-current block.
+One voter is the coordinator for a period called a *view*, and the others follow. A block is committed in four steps:
+
+1. `_propose_block`: the coordinator signs and sends PROPOSE with the block.
+2. `_prepare`: each follower checks the block, and answers with PREPARE.
+3. `_lock`: the coordinator sends out the PREPAREs of a quorum. Each follower *locks* on the block, which means that it
+   will report the block if the view fails, and answers with COMMIT.
+4. `_decide`: the coordinator sends out the COMMITs of a quorum, and the block is final.
+
+If the coordinator fails, the next voter in the list takes over:
+
+1. `_watch_coordinator`: a follower that sees no progress sends SUSPECT.
+2. `_consider_timeout`: once f + 1 voters complain, each stops signing in the view and reports its lock in a TIMEOUT.
+3. `_enter_view`, `_open_view`: the TIMEOUTs of a quorum start the next view. They determine its *floor*: the newest
+   committed height, and the locked block after it, if there is one, which the new coordinator must propose again.
+
+The methods are in that order, followed by heartbeats, restarts, epochs and equivocation. `§4` means section 4 of
+deploy/docs/reference/PROTOCOL.md, which specifies the protocol and proves its safety.
 
 The inputs are the public methods, which take the time in milliseconds since the Unix epoch. The resulting work
 accumulates in `Replica.out`, and the caller collects it with `take_output`. The caller must persist first, then send,
-and then notify clients.
-
-The methods follow the life of a block (propose, prepare, lock, commit), followed by view changes, heartbeats, restarts,
-epochs and equivocation. State with a common lifetime is one object, which is replaced rather than cleared: `_View` at
+and then notify clients. State with a common lifetime is one object, which is replaced rather than cleared: `_View` at
 each view change, and `_Round` also at each commit.
 """
 
@@ -27,7 +39,7 @@ from replication.protocol.errors import BlockRefusedError, CommandError
 from replication.protocol.ordering import limits, validation
 from replication.protocol.ordering.application import E_, Application, Command
 from replication.protocol.ordering.batching import grace_ms
-from replication.protocol.ordering.block_builder import BlockBuilder, fit_into_block
+from replication.protocol.ordering.coordinator import BlockBuilder, fit_into_block
 from replication.protocol.ordering.equivocation import DoubleVoteDetector, EquivocationDetector
 from replication.protocol.ordering.freshness import Freshness
 from replication.protocol.ordering.heartbeats import HeartbeatSchedule
@@ -52,23 +64,21 @@ from replication.protocol.ordering.messages import (
 from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings, ViewProgress
 from replication.protocol.ordering.recovery import RestartRecovery
 from replication.protocol.ordering.safety_rules import S, SafetyRules, SafetyState, Statement
-from replication.protocol.schema.records import (
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.blocks import (
     Block,
     Commit,
-    Equivocation,
     HeadAttestation,
     Header,
     Lock,
     NewView,
     Prepare,
     Propose,
-    QuorumCertificate,
-    Signed,
-    SignedBallot,
     Suspect,
     Timeout,
-    has_type,
 )
+from replication.protocol.schema.signatures import QuorumCertificate, Signed, has_type
 
 
 @dataclass(frozen=True)
@@ -700,6 +710,7 @@ class Replica(Generic[E_]):
         if record.view < self.view:
             self._send_newest_view(sender)
             return
+        # §4.2: the signed PROPOSE must name this very block, so that the coordinator is accountable for it.
         if record != self._statement_for(Propose, block) or sender != self.coordinator:
             raise BlockRefusedError(
                 f"the PROPOSE from {sender} for view {record.view}, height {record.height} does not match its "
@@ -872,9 +883,11 @@ class Replica(Generic[E_]):
         signatures = self._round.signatures.setdefault(statement.record, {})
         if signer in signatures:
             return
+        # The coordinator verifies each signature, because a single bad one would make the certificate worthless.
         require_signed(statement, signer, self._cluster, self.epoch)
         signatures[signer] = statement.signature
         self._observe(statement)
+        # §14: any two quorums share a correct voter, which signs only one block here, so no other block gets a quorum.
         if len(signatures) != self.epoch.quorum:
             return
         certificate = QuorumCertificate(statement.record, dict(signatures))
@@ -894,6 +907,7 @@ class Replica(Generic[E_]):
             # §11: the voters of that epoch are not known yet, so this is only a hint about where to fetch blocks.
             self.out.behind.append((sender, record.height))
             return
+        # The coordinator has only collected the signatures. Its word that a quorum has signed counts for nothing.
         check_certificate(certificate, type(record), self._cluster, self.epoch)
         self._observe(*certificate.statements)
         if sender == self.coordinator:
@@ -1125,12 +1139,15 @@ class Replica(Generic[E_]):
 
         The replica times out once f + 1 replicas complain. It enters the next view once a commit quorum has timed out.
         """
+        # §5: f + 1 complaints include one from a correct replica, so the faulty ones cannot depose a good coordinator.
         if (
             not self.signing_disabled_reason
             and not self.timed_out
             and self.pacemaker.must_time_out(self.view, self._now_ms)
         ):
             self._time_out()
+        # §6: if a block was committed in this view, a quorum is locked on it. Any quorum of TIMEOUTs then includes a
+        # correct replica that reports the block, so the next view cannot lose it.
         reports = self.pacemaker.quorum_of_timeouts(self.view)
         if reports is not None:
             # §2: the highest report goes first, and the certificate includes only the proofs of that report.
@@ -1327,6 +1344,7 @@ class Replica(Generic[E_]):
             raise PeerError(
                 f"{sender} sent a NEWVIEW for view {record.view}, but the first view does not use a NEWVIEW"
             )
+        # §6: only the TIMEOUTs of the previous view report the newest locks. Older ones could hide a committed block.
         if justification.digest != record.certificate or justification.view + 1 != record.view:
             raise PeerError(
                 f"the NEWVIEW from {sender} for view {record.view} has a timeout certificate that does not "

@@ -16,16 +16,8 @@ from replication._util.codec import TaggedStruct, cached, type_tag
 from replication.errors import InvariantError
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.ordering.messages import TimeoutCertificate, TimeoutMessage
-from replication.protocol.schema.records import (
-    Commit,
-    NewView,
-    Prepare,
-    Propose,
-    QuorumCertificate,
-    Signed,
-    Suspect,
-    Timeout,
-)
+from replication.protocol.schema.blocks import Commit, NewView, Prepare, Propose, Suspect, Timeout
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 Statement = Propose | Prepare | Commit
 """A statement that a replica signs at most once per position (view, height), and only at increasing positions."""

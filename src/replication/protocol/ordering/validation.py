@@ -1,4 +1,7 @@
-"""Stateless checks of the messages and blocks that a replica receives (PROTOCOL.md §4.2, §13).
+"""The checks that a node applies to the coordinator's block before it signs anything (PROTOCOL.md §4.2, §13).
+
+`check_execution` is the reason that a faulty coordinator cannot change a tally: the node executes the block itself, and
+compares its own result with the block's header.
 
 The coordinator runs the shape, execution and content checks on its own blocks too, before it signs them.
 """
@@ -14,8 +17,9 @@ from replication.protocol.errors import BlockRefusedError, CommandError
 from replication.protocol.ordering import limits
 from replication.protocol.ordering.application import E_, Application, ExecutedBlock
 from replication.protocol.ordering.messages import MESSAGES, AllowedSender, Floor, Message, sender_statement
+from replication.protocol.schema.blocks import Block, Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Block, Header, Signed
+from replication.protocol.schema.signatures import Signed
 
 
 def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
@@ -34,6 +38,7 @@ def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
             "signed itself"
         )
     needs_coordinator = MESSAGES[type(message)].sender is AllowedSender.COORDINATOR
+    # §4.1: if any voter could propose, the correct voters would split their one PREPARE among different blocks.
     if needs_coordinator and statement.record.epoch == epoch.number:
         view = statement.record.view
         coordinator = epoch.ids[view % epoch.n]
@@ -46,6 +51,7 @@ def check_position(sender: str, block: Block, head: Header, floor: Floor | None,
 
     The `Floor` of the view determines which blocks are allowed.
     """
+    # A block with another parent would fork the audit log.
     if block.header.parent != head.hash:
         raise BlockRefusedError(f"block {block.height} from {sender} does not name block {head.height} as its parent")
     # §6: this rule protects a block that an earlier view may have committed (§14, L3). The replica's own lock is
@@ -59,6 +65,7 @@ def check_position(sender: str, block: Block, head: Header, floor: Floor | None,
 def check_shape(block: Block, cluster: str, epoch: Epoch) -> None:
     """Check that a block belongs to this epoch, is within the size limits, and matches its header (§13)."""
     header = block.header
+    # Verifiers learn from the header which voters had to sign it, so it must name the right ones.
     if (header.cluster, header.epoch, header.voters) != (cluster, epoch.number, epoch.digest):
         raise BlockRefusedError(f"block {block.height} belongs to another cluster or epoch")
     size = len(bytes(block.text)) + sum(len(attachment.line) + len(b",") for attachment in block.attachments)

@@ -1,12 +1,24 @@
 """The signed data formats that nodes, clients and verifiers share.
 
-* `records`: proposals, votes, blocks, consensus messages and audit entries.
-* `permits`: permit requests, verdicts and permits.
-* `status_list`: the status list and its hash tree.
-* `epochs`: the voters and executors of an epoch, and the changes that start a new epoch.
-* `voting_rules`: the cluster-wide voting rules.
-* `genesis`: the genesis file.
+A vote passes through these formats in order:
 
-The formats are specified in `deploy/docs/reference/records.md`. The package uses no clock, randomness or I/O; its
-`ruff.toml` enforces this.
+* `proposals`, `evidence`: a proposal and a vote on it, and the proposal's erasable evidence.
+* `commands`, `signatures`, `ballots`: what a voter signs, the signatures, and signed lists of votes or proposals.
+* `blocks`: a block of commands, and the statements with which the voters agree on it.
+* `tally`, `audit_chain`: the result of the vote, and the entries of the audit log.
+* `status_list`, `restrictions`: the holds on agents that result from decisions.
+
+The others:
+
+* `genesis`, `epochs`, `voting_rules`, `recovery`: who votes and by which rules, from the start and after each change.
+* `approvers`: what a human's device signs.
+* `fields`, `secrets`: the shared field types, and the masks that replace secrets in stored text.
+* `tool_calls`: permits, verdicts, limits and grants.
+
+A record is signed, hashed, sent and stored as canonical JSON (RFC 8785), and `codec.decode` rejects any other encoding.
+Hashes are 64 lowercase hex digits, signatures are base64, and times are milliseconds since the Unix epoch. Tags, field
+names and defaults are part of the format, and `tests/vectors` pins them. Class names are not. A signed value contains
+only data that its signature covers, because any relay could otherwise attach data that every node would store.
+
+`deploy/docs/reference/records.md` specifies the formats. The package's `ruff.toml` bans clocks, randomness and I/O.
 """

@@ -38,7 +38,8 @@ from replication._util.codec import (
 from replication._util.limits import parse_proposal_id
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.protocol.crypto.merkle import leaf_hash, node_hash
-from replication.protocol.schema.records import Origin, PublicKey
+from replication.protocol.schema.approvers import Origin
+from replication.protocol.schema.fields import PublicKey
 from replication.protocol.schema.restrictions import Restriction
 
 BUCKETS: Final = 256

@@ -12,7 +12,10 @@ from replication._util.names import is_id
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, GOVERNANCE, PERMIT, ApprovalRules
 from replication.consensus.model import ProposalAction
 from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
-from replication.protocol.schema.grants import GRANT
+
+GRANT: Final = "grant"
+"""The action of a proposal for a grant."""
+
 
 KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), GOVERNANCE, PERMIT, GRANT})
 """The actions that every cluster accepts."""

@@ -16,30 +16,21 @@ from typing import Any, Final
 
 from replication._util.codec import Digest, Number, TaggedStruct
 from replication.errors import VerificationError
+from replication.protocol.schema.approvers import Approval, DeviceSigned
+from replication.protocol.schema.audit_chain import Entry, Equivocation
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Commit, Header
+from replication.protocol.schema.evidence import Disclosure
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.grants import GrantScope
-from replication.protocol.schema.records import (
-    Approval,
-    Commit,
-    DeviceSigned,
-    Disclosure,
-    Entry,
-    Equivocation,
-    Header,
-    InclusionProof,
-    Proposal,
-    QuorumCertificate,
-    Tally,
-    TallyCause,
-    Vote,
-)
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.restrictions import Restriction
-from replication.protocol.verify.calls import check_call, check_call_end, check_call_evidence
+from replication.protocol.schema.signatures import QuorumCertificate
+from replication.protocol.schema.tally import Tally, TallyCause
+from replication.protocol.schema.tool_calls.grants import GrantScope
 from replication.protocol.verify.devices import check_statement
 from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion, upgrade_if_newer
 from replication.protocol.verify.equivocation import check_equivocation_proof
 from replication.protocol.verify.errors import read, require
-from replication.protocol.verify.grants import check_grant
 from replication.protocol.verify.tally import (
     HOLDS,
     Count,
@@ -49,6 +40,8 @@ from replication.protocol.verify.tally import (
     deadline,
     evidence_of,
 )
+from replication.protocol.verify.tool_calls.grants import check_grant
+from replication.protocol.verify.tool_calls.pending import check_call, check_call_end, check_call_evidence
 
 MAX_CERTIFICATE_BYTES: Final = 64 * 1024 * 1024
 """The maximum size of a decision certificate.

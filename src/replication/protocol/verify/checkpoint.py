@@ -21,14 +21,18 @@ from msgspec import Raw
 
 from replication._util.codec import Digest, Number, TaggedStruct, encode
 from replication.errors import VerificationError
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.blocks import Commit, Header
 from replication.protocol.schema.epochs import Checkpoint
+from replication.protocol.schema.evidence import Disclosure
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Commit, Disclosure, Entry, Header, InclusionProof, QuorumCertificate
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.schema.status_list import Item
-from replication.protocol.verify.calls import check_call_evidence
 from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.tally import evidence_of
+from replication.protocol.verify.tool_calls.pending import check_call_evidence
 
 
 class ExportedBlock(TaggedStruct, frozen=True, tag="exportedblock"):

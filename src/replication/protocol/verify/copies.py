@@ -16,7 +16,7 @@ from itertools import tee
 
 from replication.errors import VerificationError
 from replication.protocol.errors import OutgrownError
-from replication.protocol.schema.records import Header
+from replication.protocol.schema.blocks import Header
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import require
 from replication.protocol.verify.export import (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from replication.errors import VerificationError
 from replication.protocol.crypto.keys import validate_public_key
 from replication.protocol.errors import KeyRefusedError
-from replication.protocol.schema.records import AddDevice, Device, DeviceSigned, Entry, RemoveDevice
+from replication.protocol.schema.approvers import AddDevice, Device, DeviceSigned, RemoveDevice
+from replication.protocol.schema.audit_chain import Entry
 from replication.protocol.schema.status_list import Approver, EnrolledDevice
 from replication.protocol.verify.errors import require
 

@@ -27,6 +27,9 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import root_from_path
 from replication.protocol.errors import OutgrownError
+from replication.protocol.schema.audit_chain import ApprovedChange, AuditEventType, Entry
+from replication.protocol.schema.blocks import Commit, HeadAttestation, Header
+from replication.protocol.schema.commands import Rejoin
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -42,17 +45,7 @@ from replication.protocol.schema.epochs import (
     read_checkpoint,
 )
 from replication.protocol.schema.genesis import Genesis, require_protocol
-from replication.protocol.schema.records import (
-    ApprovedChange,
-    AuditEventType,
-    Commit,
-    Entry,
-    HeadAttestation,
-    Header,
-    QuorumCertificate,
-    Rejoin,
-    Signed,
-)
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.tally import Count, commit_quorum_size
 

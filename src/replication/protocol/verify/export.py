@@ -17,14 +17,10 @@ from replication._util.codec import Digest, Number, TaggedStruct
 from replication._util.limits import MAX_LINE_BYTES
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import merkle_root
+from replication.protocol.schema.audit_chain import ClusterCreated, seconds
+from replication.protocol.schema.blocks import GENESIS_PARENT, Header
 from replication.protocol.schema.genesis import Genesis, require_protocol
-from replication.protocol.schema.records import (
-    GENESIS_PARENT,
-    ClusterCreated,
-    Header,
-    Tally,
-    seconds,
-)
+from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, StateVerifier
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read, require

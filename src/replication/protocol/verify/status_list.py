@@ -17,8 +17,9 @@ from hashlib import sha256
 from typing import Final
 
 from replication._util.codec import Digest, TaggedStruct, digest_of
+from replication.protocol.schema.blocks import Commit, HeadAttestation, Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.schema.status_list import BUCKETS, MAX_BUCKET_ITEMS, Item, Split, root_of
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read, require

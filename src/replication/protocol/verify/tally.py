@@ -22,15 +22,9 @@ from agent_consensus.formats.names import is_target
 from replication._util.limits import parse_proposal_id
 from replication.errors import CanonicalJSONError, VerificationError
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.records import (
-    CountedApproval,
-    Disclosure,
-    Inline,
-    Proposal,
-    Tally,
-    TallyCause,
-    evidence_text,
-)
+from replication.protocol.schema.evidence import Disclosure, Inline, evidence_text
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tally import CountedApproval, Tally, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.protocol.verify.errors import require
 

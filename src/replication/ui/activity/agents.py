@@ -24,7 +24,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, end_of_famil
 from agent_consensus.results import AgentStatus
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT
 from replication.api.client import AsyncClient
-from replication.api.messages import (
+from replication.api.messages.agents import (
     AgentRecord,
     GetAgentRequest,
     HeldAgent,
@@ -32,8 +32,8 @@ from replication.api.messages import (
     HoldDetail,
     ListHeldAgentsRequest,
     PendingCallInfo,
-    SeenAgent,
 )
+from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS
 from replication.enforcer.gate.gate import STATUS_BY_ACTION
 from replication.errors import UsageError

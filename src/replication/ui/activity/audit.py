@@ -8,15 +8,15 @@ from replication._util.codec import decode
 from replication._util.limits import DEFAULT_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.api.client.async_client import AsyncClient
-from replication.api.messages import ProveVerdictsRequest
+from replication.api.messages.tool_calls.verdicts import ProveVerdictsRequest
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import Decision
 from replication.errors import NotFoundError, RemoteError, ResponseError
 from replication.protocol.errors import OutgrownError
-from replication.protocol.schema.permits import Permit
+from replication.protocol.schema.tool_calls.permits import Permit
 from replication.protocol.verify.certificate import CertificateReport, verify_certificate
 from replication.protocol.verify.epochs import EpochChain, EpochProof
-from replication.protocol.verify.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
+from replication.protocol.verify.tool_calls.permits import LogExcerpt, PermitAudit, archived_until, check_excerpt
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall, review_outcome
 from replication.ui.activity.reports import CallReports, key_of
 from replication.ui.activity.voters import VoterPanel
@@ -28,7 +28,7 @@ async def audit_calls(panel: VoterPanel, calls: Sequence[LoggedCall]) -> PermitA
     A voter whose proofs are invalid or late is left out, and is added to `panel.problems`.
 
     Returns:
-        The input for `protocol.verify.permits.verify_audit`.
+        The input for the verifier's `verify_audit`.
 
     Raises:
         UnavailableError: No voter responded.
@@ -41,7 +41,7 @@ async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[P
     """Download what the voters have logged under the verdict numbers of permits, as `audit_calls` does.
 
     Returns:
-        The input for `protocol.verify.permits.verify_audit`, and the calls of the permits as the voters report them.
+        The input for the verifier's `verify_audit`, and the calls of the permits as the voters report them.
     """
     reports = CallReports(panel)
     await reports.complete([key_of(permit.request.subject) for permit in permits])

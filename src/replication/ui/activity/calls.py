@@ -17,9 +17,9 @@ from typing import Final
 
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.client.async_client import AsyncClient
-from replication.api.messages import CountVerdictsRequest, VerdictHistogram
+from replication.api.messages.tool_calls.verdicts import CountVerdictsRequest, VerdictHistogram
 from replication.errors import ResponseError, UnavailableError, UsageError
-from replication.protocol.schema.permits import MINUTE_MS
+from replication.protocol.schema.tool_calls.permits import MINUTE_MS
 from replication.ui.activity.cursor import Cursor
 from replication.ui.activity.outcomes import OUTCOME_FILTERS, CallFilter, CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.reader import CallReader

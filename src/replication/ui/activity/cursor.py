@@ -9,7 +9,7 @@ from typing import Annotated, Final, Self
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from replication._util.codec import Name, Number, encode
-from replication.api.messages import CallKey
+from replication.api.messages.tool_calls.verdicts import CallKey
 from replication.errors import UsageError
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.ui.activity.outcomes import Subject

@@ -14,9 +14,11 @@ from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
 from replication.api.client import AsyncClient
-from replication.api.messages import EntryPage, GetCertificateRequest, ListEntriesRequest
+from replication.api.messages.audit import EntryPage, ListEntriesRequest
+from replication.api.messages.voting import GetCertificateRequest
 from replication.errors import OperatorError, UnavailableError, VerificationError
-from replication.protocol.schema.records import AuditEventType, Proposal
+from replication.protocol.schema.audit_chain import AuditEventType
+from replication.protocol.schema.proposals import Proposal
 from replication.protocol.verify.certificate import (
     CertificateReport,
     DecisionCertificate,

@@ -10,7 +10,7 @@ from typing import Any, Final
 from agent_consensus.formats.tags import plain_view
 from replication._util.codec import encode
 from replication.api.client.async_client import AsyncClient
-from replication.protocol.schema.records import ELLIPSIS
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, list_calls
 
 MAX_CALLS: Final = 200

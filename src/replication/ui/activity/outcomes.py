@@ -9,16 +9,24 @@ from enum import StrEnum
 from typing import Any, Final
 
 from agent_consensus.formats.names import EVERY_TARGET, covers, is_family
-from replication.api.messages import CallReview
+from replication.api.messages.tool_calls.verdicts import CallReview
 from replication.consensus.model import Decision
 from replication.enforcer.permits.objections import OBJECTIONS
 from replication.errors import UsageError
-from replication.protocol.schema.call_details import conversation_id
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.permits import PermitVerdict, VerdictValue, agreeing, combined_verdict, is_confirmable
-from replication.protocol.schema.records import Explanation, TallyCause, VerdictCode
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.call_details import conversation_id
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.explanations import Explanation
+from replication.protocol.schema.tool_calls.permits import (
+    PermitVerdict,
+    VerdictValue,
+    agreeing,
+    combined_verdict,
+    is_confirmable,
+)
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.permits import AuditedVerdict
+from replication.protocol.verify.tool_calls.permits import AuditedVerdict
 
 
 class CallOutcome(StrEnum):

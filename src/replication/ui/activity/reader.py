@@ -23,9 +23,9 @@ from typing import Final
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.plural import pluralize
-from replication.api.messages import CallKey, ListVerdictsRequest, VerdictPage
+from replication.api.messages.tool_calls.verdicts import CallKey, ListVerdictsRequest, VerdictPage
 from replication.errors import ResponseError
-from replication.protocol.schema.permits import PermitVerdict, VerdictValue
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
 from replication.ui.activity.outcomes import CallFilter, CallOutcome, LoggedCall, Subject
 from replication.ui.activity.reports import CallReports, ReportedCall, VerdictReport, key_of, with_deadline

@@ -17,13 +17,13 @@ from agent_consensus.formats.names import is_agent
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.api.messages import CallKey, CallReview, FindCallsRequest, LoggedVerdict
+from replication.api.messages.tool_calls.verdicts import CallKey, CallReview, FindCallsRequest, LoggedVerdict
 from replication.consensus.model import Decision
 from replication.errors import ResponseError
-from replication.protocol.schema.call_details import CallDetails
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.permits import PermitVerdict, VerdictValue, read_object
-from replication.protocol.schema.records import Explanation
+from replication.protocol.schema.tool_calls.call_details import CallDetails
+from replication.protocol.schema.tool_calls.explanations import Explanation
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue, read_object
 from replication.ui.activity.outcomes import CallOutcome, LoggedCall, Subject, confirmed_review, decide_call
 from replication.ui.activity.voters import VoterPanel
 

@@ -8,7 +8,7 @@ from agent_consensus.formats.names import tree_key
 from replication._util.grouping import group_by_key
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.client import AsyncClient
-from replication.api.messages import ListSeenAgentsRequest, SeenAgent, SeenAgents
+from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgent, SeenAgents
 from replication.errors import UnavailableError
 from replication.ui.activity.voters import VoterPanel
 

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from replication._util.errors import MalformedError
 from replication._util.tasks import cancel_all
 from replication.api.client.async_client import AsyncClient
-from replication.api.messages import Request
+from replication.api.messages.common import Request
 from replication.errors import RemoteError, ResponseError, UnavailableError, UnknownNodeError, VerificationError
 
 T = TypeVar("T")

@@ -8,8 +8,8 @@ from typing import Final
 
 from replication._util.codec import encode
 from replication.admin.doctor.groups import change_warnings
-from replication.api.messages import ProposalInfo
-from replication.protocol.schema.records import Approval
+from replication.api.messages.voting import ProposalInfo
+from replication.protocol.schema.approvers import Approval
 from replication.protocol.schema.voting_rules import ruled_as
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache

@@ -24,18 +24,35 @@ from msgspec import structs
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.tasks import keep, wait_at_most
 from replication._util.times import host_time_ms
-from replication.api import messages
+from replication.admin.doctor.health import ClusterHealth, assess
+from replication.admin.doctor.policy_status import failed_votes
 from replication.api.client import AsyncClient, ClusterOverview, merge
-from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
+from replication.api.messages.cluster import (
+    ApproverInfo,
+    ApproverPolicy,
+    ClusterStatus,
+    ExecutorInfo,
+    ListApproversRequest,
+    Membership,
+    VoterInfo,
+    shadow_agents,
+)
+from replication.api.messages.common import Request
+from replication.api.messages.voting import (
+    GetProposalRequest,
+    GetSummaryRequest,
+    ListProposalsRequest,
+    ProposalInfo,
+    ProposalPage,
+)
 from replication.consensus.approval import PERMIT
+from replication.consensus.model import ProposalStatus, VoteValue
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.policies import failed_votes
 from replication.ui.text.status import describe_awaited_approvals
 
 T = TypeVar("T")
@@ -115,15 +132,15 @@ class ConsoleCache:
         self.own_node = own_node
         self.epochs = client.epoch_chain()
         self.cluster = self.epochs.genesis.cluster
-        self.approvers: tuple[messages.ApproverInfo, ...] = ()
-        self.approver_policies: dict[str, messages.ApproverPolicy] = {}
+        self.approvers: tuple[ApproverInfo, ...] = ()
+        self.approver_policies: dict[str, ApproverPolicy] = {}
         """The self-reported policy of each voter that uses the `approvers` policy."""
         self.open: tuple[ProposalInfo, ...] = ()
         self.recent_decisions: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
         self.membership: Membership | None = None
         self.overview: ClusterOverview | None = None
-        self.statuses: dict[str, messages.ClusterStatus] = {}
+        self.statuses: dict[str, ClusterStatus] = {}
         """The self-reported status of each voter that responded to the latest survey."""
         self.read_error = "The console has not connected yet."
         """The error from the latest refresh, or an empty string if the refresh succeeded."""
@@ -184,16 +201,16 @@ class ConsoleCache:
         """Return why each node's policy has failed on a proposal, as the node itself reports it."""
         return failed_votes({node: status.policy for node, status in self.statuses.items()}, proposal.id)
 
-    async def ask(self, request: messages.Request[T]) -> T:
+    async def ask(self, request: Request[T]) -> T:
         """Return the response of the operator's own node, or one on which f + 1 voters agree."""
         if self.own_node:
             return await self.client.call(request, node=self.own_node)
         response: T = await self.client.call_confirmed(request)
         return response
 
-    async def decisions(self, agent: str, count: int) -> messages.ProposalPage:
+    async def decisions(self, agent: str, count: int) -> ProposalPage:
         """Return the newest decided proposals about an agent and its sub-agents, or about any target for ""."""
-        return await self.ask(messages.ListProposalsRequest(page_size=count, before=self._total + 1, agent=agent))
+        return await self.ask(ListProposalsRequest(page_size=count, before=self._total + 1, agent=agent))
 
     async def certificate(self, proposal_id: str) -> str:
         """Fetch a proposal's decision certificate, trying each voter until one returns a valid certificate."""
@@ -208,7 +225,7 @@ class ConsoleCache:
         return keep(self._tasks, asyncio.create_task(work))
 
     async def read_approvers(self) -> None:
-        self.approvers = (await self.ask(messages.ListApproversRequest())).items
+        self.approvers = (await self.ask(ListApproversRequest())).items
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -231,7 +248,7 @@ class ConsoleCache:
         """
         with contextlib.suppress(ReplicationError, TimeoutError):
             async with asyncio.timeout(CALL_READ_SECONDS):
-                call = await self.ask(messages.GetProposalRequest(call.id))
+                call = await self.ask(GetProposalRequest(call.id))
             current = (call if item.id == call.id else item for item in self.open)
             self.open = tuple(item for item in current if not item.decided)
         return call
@@ -255,7 +272,7 @@ class ConsoleCache:
     async def _read_call(self, listed: ProposalInfo, calls: dict[str, ProposalInfo]) -> None:
         async with self._decided_call_reads if listed.decided else self._call_reads:
             with contextlib.suppress(ReplicationError):
-                proposal = await self.ask(messages.GetProposalRequest(listed.id))
+                proposal = await self.ask(GetProposalRequest(listed.id))
                 if proposal.evidence is None:
                     return
                 calls[proposal.digest] = proposal
@@ -339,12 +356,12 @@ class ConsoleCache:
         if self.own_node:
             await self.client.epoch(node=self.own_node)
         self.membership = _membership(self.epochs.latest)
-        request = messages.ListProposalsRequest(messages.ProposalStatus.OPEN, MAX_PAGE_SIZE)
+        request = ListProposalsRequest(ProposalStatus.OPEN, MAX_PAGE_SIZE)
         pages = [await self.ask(request)]
         while pages[-1].next:
             pages.append(await self.ask(structs.replace(request, after=pages[-1].next)))
         self.open = tuple(item for page in pages for item in page.items)
-        summary = await self.ask(messages.GetSummaryRequest())
+        summary = await self.ask(GetSummaryRequest())
         self.unconfirmed = summary.unconfirmed
         self._total = summary.total_proposals
         decided = (await self.decisions("", SEARCHED_DECISIONS)).items
@@ -371,7 +388,7 @@ class ConsoleCache:
             return
         self._set_statuses(statuses)
 
-    def _set_statuses(self, reported: Mapping[str, messages.ClusterStatus]) -> None:
+    def _set_statuses(self, reported: Mapping[str, ClusterStatus]) -> None:
         statuses = {
             node: status
             for node, status in reported.items()
@@ -385,7 +402,7 @@ class ConsoleCache:
         self.approver_policies = {node: policy for node, policy in policies.items() if policy}
 
 
-def _audit_sizes(statuses: Mapping[str, messages.ClusterStatus]) -> dict[str, int]:
+def _audit_sizes(statuses: Mapping[str, ClusterStatus]) -> dict[str, int]:
     return {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
 
 
@@ -398,18 +415,17 @@ def _remember(table: dict[str, T], key: str, value: T) -> None:
 
 def _membership(epoch: Epoch) -> Membership:
     voters = tuple(
-        messages.VoterInfo(identity.id, identity.address, identity.public_key, identity.weight)
-        for identity in epoch.voters
+        VoterInfo(identity.id, identity.address, identity.public_key, identity.weight) for identity in epoch.voters
     )
     return Membership(
         epoch.number,
         0,
         voters,
-        tuple(messages.ExecutorInfo(identity.id, identity.public_key) for identity in epoch.executors),
+        tuple(ExecutorInfo(identity.id, identity.public_key) for identity in epoch.executors),
     )
 
 
-def _matches_epoch(status: messages.ClusterStatus, epoch: Epoch) -> bool:
+def _matches_epoch(status: ClusterStatus, epoch: Epoch) -> bool:
     """Return whether a node's status is consistent with the verified epoch.
 
     A Byzantine node could otherwise report a false membership to convince approvers that voting is pointless.

@@ -13,9 +13,9 @@ from typing import Final
 
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import THIS_CLIENT, DoctorFinding, Severity
+from replication.admin.doctor.examination import examine_cluster
+from replication.admin.doctor.policy_status import policy_problems
 from replication.ui.console.cache import ConsoleCache
-from replication.ui.doctor import examine_cluster
-from replication.ui.text.policies import policy_problems
 
 INTERVAL_SECONDS: Final = 30.0
 """The pause between examinations while a browser shows the page. Each downloads every node's status list."""

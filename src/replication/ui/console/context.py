@@ -18,9 +18,13 @@ from starlette.routing import Route
 from agent_consensus.formats.escape import Escaped, printable_json
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
-from replication.api import messages
 from replication.api.client import AsyncClient
+from replication.api.messages.cluster import ApproverInfo
+from replication.api.messages.common import Request as NodeRequest
+from replication.api.messages.voting import GetProposalRequest, ProposalInfo
+from replication.consensus.model import VoteValue
 from replication.errors import NotFoundError, ReplicationError, UsageError
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SESSION_SECONDS
@@ -53,7 +57,7 @@ class ConsoleUser:
     csrf_token: str
     voters: tuple[str, ...] = ()
     may_propose: bool = False
-    approver: messages.ApproverInfo | None = None
+    approver: ApproverInfo | None = None
     key: bytes = b""
 
     @property
@@ -144,7 +148,7 @@ class Console:
             return self.redirect("/grants", voted=proposal_id)
         return self.redirect(f"/proposals/{proposal_id}")
 
-    async def voted_proposal(self, request: Request) -> messages.ProposalInfo | None:
+    async def voted_proposal(self, request: Request) -> ProposalInfo | None:
         """Return the proposal that a redirect from `after_vote` names, or None."""
         if proposal_id := request.query_params.get("voted"):
             with suppress(HTTPException, ReplicationError):
@@ -184,22 +188,20 @@ class Console:
             raise HTTPException(403, "This form has expired. Go back, reload the page, and try again.")
         return form
 
-    async def ask(self, request: messages.Request[T]) -> T:
+    async def ask(self, request: NodeRequest[T]) -> T:
         """Return a response from the operator's own node, or one on which f + 1 voters agree."""
         return await self.cache.ask(request)
 
-    async def find_proposal(self, proposal_id: str) -> messages.ProposalInfo:
+    async def find_proposal(self, proposal_id: str) -> ProposalInfo:
         """Return a proposal, or raise the HTTP error 404, or 410 if it is archived."""
         try:
-            return await self.ask(messages.GetProposalRequest(proposal_id))
+            return await self.ask(GetProposalRequest(proposal_id))
         except (NotFoundError, UsageError) as error:
             if error.reason == "ARCHIVED":
                 raise HTTPException(410, str(error)) from None
             raise HTTPException(404, "Proposal not found. It may be from a previous cluster.") from None
 
-    async def find_grant(
-        self, proposal_id: str, grant: messages.Grant, signers: Sequence[str]
-    ) -> messages.ProposalInfo:
+    async def find_grant(self, proposal_id: str, grant: Grant, signers: Sequence[str]) -> ProposalInfo:
         """Return the proposal that a node named for a grant, which the user then approves without seeing its page.
 
         Raises:
@@ -218,19 +220,19 @@ class Console:
 
     async def propose(
         self, user: ConsoleUser, action: str, target: str, evidence: Mapping[str, Any] | None = None, **options: Any
-    ) -> messages.ProposalInfo:
+    ) -> ProposalInfo:
         """Create a proposal for an operator. `options` are those of `AsyncClient.propose`."""
         if not user.may_propose:
             raise HTTPException(403, "Your sign-in does not allow proposals. Ask an operator to run acp propose.")
         async with self.operator_client(user.voters) as client:
             return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
 
-    async def approve(self, voters: Sequence[str], proposal: messages.ProposalInfo, reason: str) -> str:
+    async def approve(self, voters: Sequence[str], proposal: ProposalInfo, reason: str) -> str:
         """Approve a proposal for the voters without a vote. Return the problem if all votes failed, or else ""."""
         missing = [voter for voter in voters if find_vote(proposal, voter) is None]
         if not missing or proposal.decided:
             return ""
-        vote = await self.cache.submit_vote(proposal, missing, messages.VoteValue.APPROVE, reason)
+        vote = await self.cache.submit_vote(proposal, missing, VoteValue.APPROVE, reason)
         return vote.problem if len(vote.problems) == len(missing) else ""
 
     def operator_client(self, voters: tuple[str, ...]) -> AbstractAsyncContextManager[AsyncClient]:

@@ -25,21 +25,21 @@ from replication._util.codec import CanonicalStruct, decode, encode, normalize_t
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.times import host_time_ms
-from replication.api.messages import ApproverInfo, StatementInfo, SubmitStatementRequest
+from replication.api.messages.cluster import ApproverInfo
+from replication.api.messages.voting import StatementInfo, SubmitStatementRequest
 from replication.errors import OperatorError
 from replication.protocol.crypto.keys import verify
-from replication.protocol.schema.records import (
+from replication.protocol.schema.approvers import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,
     Device,
     DeviceSigned,
     DeviceStatement,
-    PublicKey,
     RemoveDevice,
     RequestGrant,
-    Signature,
 )
+from replication.protocol.schema.fields import PublicKey, Signature
 from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.links import USED_LINK
 from replication.ui.console.sessions import SessionStore, csrf_token

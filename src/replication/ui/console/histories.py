@@ -11,7 +11,7 @@ from typing import Final
 
 from replication._util.tasks import keep
 from replication.api.client import AsyncClient
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.errors import ReplicationError
 from replication.ui.activity.history import value_history
 from replication.ui.text.agents import describe_history

@@ -10,8 +10,8 @@ from typing import Final
 from starlette.exceptions import HTTPException
 
 from replication._util.codec import digest_of
-from replication.api.messages import ProposalInfo
-from replication.protocol.schema.grants import Grant
+from replication.api.messages.voting import ProposalInfo
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.text.grants import parse_end
 
 DEFAULT_DAYS: Final = 30

@@ -9,7 +9,7 @@ from typing import Final
 from agent_consensus.formats.names import account_of, lineage
 from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.review import kind_of

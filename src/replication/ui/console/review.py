@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from agent_consensus.formats.arguments import argument_rows
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.quoting import quote
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.protocol.schema.records import FindingRecord
+from replication.protocol.schema.tool_calls.explanations import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
 from replication.ui.text.calls import ProposedCall, render_name

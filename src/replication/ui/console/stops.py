@@ -15,7 +15,8 @@ from typing import Final
 
 from agent_consensus.formats.names import account_of
 from replication._util.limits import parse_proposal_id
-from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
+from replication.api.messages.agents import HoldInfo, ListHoldsRequest
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError

@@ -23,9 +23,10 @@ from replication._util.codec import decode, type_tag
 from replication._util.errors import MalformedError
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
-from replication.api.messages import AuditHead
+from replication.api.messages.audit import AuditHead
 from replication.errors import ConflictError, OperatorError, ReplicationError, UnavailableError
-from replication.protocol.schema.records import Commit, Header, QuorumCertificate
+from replication.protocol.schema.blocks import Commit, Header
+from replication.protocol.schema.signatures import QuorumCertificate
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import Export, ExportReport

@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
 from replication.api.client import ClusterOverview
-from replication.api.messages import ApproverPolicy, FollowedGroup, Membership, ProposalInfo
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup, Membership
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
-from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.activity.outcomes import LoggedCall
 from replication.ui.console.cache import SubmittedVote

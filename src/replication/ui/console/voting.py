@@ -12,9 +12,12 @@ from msgspec import structs
 from starlette.exceptions import HTTPException
 
 from replication._util.codec import CanonicalStruct, encode
-from replication.api.messages import ProposalInfo, SubmitStatementRequest, VoteValue
+from replication.api.messages.voting import ProposalInfo, SubmitStatementRequest
+from replication.consensus.model import VoteValue
 from replication.errors import ReplicationError
-from replication.protocol.schema.records import ATTACK_MARK, Approval, DeviceSigned, Signature
+from replication.protocol.schema.approvers import Approval, DeviceSigned
+from replication.protocol.schema.fields import Signature
+from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
 from replication.ui.console.ballots import are_identical, ballot_for
 from replication.ui.console.cache import MIN_REFRESH_SECONDS
 from replication.ui.console.context import Console, ConsoleUser

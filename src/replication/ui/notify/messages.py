@@ -25,11 +25,12 @@ from agent_consensus.formats.escape import Escaped, concat, printable
 from agent_consensus.formats.quoting import quote
 from replication.admin.doctor.checks import DoctorFinding
 from replication.api.convert import plain
-from replication.api.messages import Membership, ProposalInfo
+from replication.api.messages.cluster import Membership
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
-from replication.protocol.schema.records import FindingRecord
+from replication.protocol.schema.tool_calls.explanations import FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
     ProposedCall,

@@ -34,7 +34,8 @@ from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import most_common
 from replication.api.client.async_client import AsyncClient
 from replication.api.client.config import genesis_of
-from replication.api.messages import Membership, ProposalInfo
+from replication.api.messages.cluster import Membership
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
 from replication.ui.activity.voters import VoterPanel

@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from replication._util.limits import DAY_MS
 from replication.admin.doctor.checks import THIS_CLIENT, Availability, DoctorFinding, Observations, Severity
+from replication.admin.doctor.examination import SURVEY_SECONDS, collect_observations, examine_nodes
 from replication.api.client import ClientConfig
-from replication.api.messages import ClusterStatus
-from replication.ui.doctor import SURVEY_SECONDS, collect_observations, examine_nodes
+from replication.api.messages.cluster import ClusterStatus
 from replication.ui.notify.messages import MAX_EVIDENCE_CHARS, EventType, Notification
 
 INTERVAL_SECONDS: Final = 30.0

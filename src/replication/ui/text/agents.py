@@ -13,10 +13,11 @@ from agent_consensus.formats.names import EVERY_TARGET, lineage
 from agent_consensus.formats.quoting import quote
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
+from replication.api.messages.agents import MAX_REASON_LENGTH, HoldDetail
 from replication.api.renewal import describe_seconds
-from replication.protocol.schema.permits import VerdictValue
-from replication.protocol.schema.records import ELLIPSIS, VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.agents import Agent
 from replication.ui.activity.calls import CallPage, LoggedCall
 from replication.ui.activity.history import ValueHistory

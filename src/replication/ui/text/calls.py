@@ -22,9 +22,9 @@ from agent_consensus.formats.arguments import Renderer, simplify_arguments
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
 from agent_consensus.formats.quoting import LEFT_TO_RIGHT_MARK, quote
-from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.records import ELLIPSIS
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.call_details import shorten
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
 
 MAX_SINGLE_LINE: Final = 60
 """The length above which `call_lines` puts each argument on its own line."""

@@ -19,9 +19,10 @@ from agent_consensus.formats.escape import concat
 from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication._util.plural import pluralize
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
+from replication.protocol.schema.approvers import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -33,9 +34,8 @@ from replication.protocol.schema.epochs import (
     UpdateRules,
     Voter,
 )
-from replication.protocol.schema.grants import Grant, GrantScope
-from replication.protocol.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.grants import Grant, GrantScope
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import ProposedCall, render_agent, render_call, render_restriction

@@ -9,8 +9,8 @@ from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.quoting import quote
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.api.messages import ProposalInfo
-from replication.protocol.schema.records import ELLIPSIS, Cause, Explanation, FindingRecord
+from replication.api.messages.voting import ProposalInfo
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS, Cause, Explanation, FindingRecord
 from replication.ui.text.calls import render_name
 from replication.ui.text.passages import passage_lines
 

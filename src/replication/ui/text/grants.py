@@ -8,10 +8,10 @@ from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
-from replication.api.messages import GrantInfo, GrantOffer
+from replication.api.messages.tool_calls.reviews import GrantInfo, GrantOffer
 from replication.errors import MAX_TIME_MS, UsageError
-from replication.protocol.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
-from replication.protocol.schema.records import ELLIPSIS
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
+from replication.protocol.schema.tool_calls.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
 from replication.ui.text.calls import render_agent, render_name, render_value
 
 GRANT_EFFECT: Final = (

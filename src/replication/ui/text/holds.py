@@ -9,7 +9,8 @@ from typing import Final
 from agent_consensus.formats.escape import concat
 from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication._util.shell import shell_quote
-from replication.api.messages import HoldInfo, ProposalInfo
+from replication.api.messages.agents import HoldInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
 from replication.ui.text.calls import render_restriction
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from agent_consensus.formats.escape import Escaped, concat, printable
 from agent_consensus.formats.quoting import quote
-from replication.protocol.schema.records import Passage
+from replication.protocol.schema.tool_calls.explanations import Passage
 from replication.ui.text.calls import render_name, render_value
 
 MAX_LINES: Final = 24

@@ -14,8 +14,8 @@ from typing import Final
 
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.grouping import group_by_key
-from replication.api.messages import VerdictInfo
-from replication.protocol.schema.records import FindingRecord, Passage
+from replication.api.messages.tool_calls.reviews import VerdictInfo
+from replication.protocol.schema.tool_calls.explanations import FindingRecord, Passage
 from replication.ui.text.calls import render_name
 from replication.ui.text.findings import MISSING_FINDINGS, UNQUOTED, describe_cause, describe_omissions, quote_shortened
 

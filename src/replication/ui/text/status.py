@@ -13,26 +13,22 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.api.messages import (
+from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, Membership
+from replication.api.messages.voting import (
     ApprovalInfo,
-    ApproverInfo,
-    ApproverPolicy,
-    Decision,
     ExecutionOutcome,
-    Membership,
     ProposalInfo,
-    ProposalStatus,
     TallyInfo,
     UnmetCondition,
     VoteInfo,
 )
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.consensus.model import Decision, ProposalStatus
 from replication.policy.approvers import groups_for
-from replication.protocol.schema.grants import GRANT
-from replication.protocol.schema.records import TallyCause
 from replication.protocol.schema.status_list import count_trust_domains
-from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
+from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.voting_rules import GRANT, ClusterRules, ruled_as
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50

@@ -17,7 +17,7 @@ import pytest
 
 from replication.admin.executor.actions import run_command, send_webhook
 from replication.admin.executor.executor import MAX_CONCURRENT_ACTIONS, ActionHandler, ActionRequest, ActionResult
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import UsageError
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from tests.support.node.powercut import Platter, Recorder, library, recording
 
 from replication.admin.errors import JournalError
 from replication.admin.executor.journal import Attempt, Journal
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import StorageError
 
 FIRST = "11" * 32

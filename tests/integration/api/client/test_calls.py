@@ -21,7 +21,8 @@ from tests.support.protocol.bad_names import BAD_ACTIONS, BAD_TARGETS
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api.client import AsyncClient, Client, ClientConfig, Endpoint, call_id, resolve, transport
 from replication.api.client.transport import Transport
-from replication.api.messages import EntryInfo, ProposalInfo
+from replication.api.messages.audit import EntryInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.errors import (
     ConflictError,
     DeadlineExceededError,

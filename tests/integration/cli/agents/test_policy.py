@@ -12,13 +12,13 @@ import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 
 from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.local.evaluated_voters import policy_voters
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
+from replication.policy.evaluation.replay import replay
+from replication.policy.evaluation.traces import ReplayedCall, Run, RunKind
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.evaluation.replay import replay
-from replication.ui.evaluation.traces import ReplayedCall, Run, RunKind
-from replication.ui.evaluation.voters import policy_voters
 
 pytestmark = pytest.mark.slow
 

@@ -23,8 +23,9 @@ from replication.cli.common.main import ExitCode, main
 from replication.errors import VerificationError
 from replication.node.storage.checkpoints import prune
 from replication.protocol.crypto.keys import Signer, SigningKey
+from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import Header, QuorumCertificate, Signed
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.replay import AuditLogReplay
 
@@ -147,7 +148,7 @@ def test_audit_verify_prints_one_row_for_each_node(fake: FakeCluster, capsys: py
 @pytest.mark.parametrize("sequence", range(1, SIZE))
 @pytest.mark.parametrize("voter", ["node-1", "node-4"])
 def test_audit_verify_names_the_altered_entry(fake: FakeCluster, verify: Verify, voter: str, sequence: int) -> None:
-    height, index = history(fake, "agent-1", "agent-2").builder.store.locate(sequence)
+    height, index = history(fake, "agent-1", "agent-2").builder.store.chain.locate(sequence)
     edit_block(fake.state.exports[voter], height, lambda block: block["entries"][index].update(actor_id="other"))
     assert verify() == (ExitCode.VERIFICATION, except_for() | {voter: ("invalid", sequence)})
 

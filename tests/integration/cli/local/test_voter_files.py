@@ -12,16 +12,16 @@ from unittest.mock import AsyncMock
 import pytest
 from tests.support.policy.evaluations import encoded_call
 
-from replication.admin.doctor.doctor_policies import diagnose_policies
+from replication.admin.doctor.policies import diagnose_policies
 from replication.admin.errors import TokenExpiredError
-from replication.api.messages import PolicyInfo
+from replication.api.messages.cluster import PolicyInfo
 from replication.cli.common.main import ExitCode, main
 from replication.cli.local import up
 from replication.errors import UnavailableError
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, read_config
 from replication.policy import ProposalInput
-from replication.policy.evaluation import Answer
+from replication.policy.result import Answer
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import read_copy
 

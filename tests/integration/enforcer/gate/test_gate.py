@@ -151,7 +151,7 @@ FORGERIES: dict[str, Callable[[LedgerBuilder, Any], Any]] = {
     "does not verify": lambda _, head: replace(
         head, attestation=replace(head.attestation, record=replace(head.attestation.record, time_ms=1))
     ),
-    "is for another block": lambda builder, head: replace(head, commit=builder.store.block(1)[1]),
+    "is for another block": lambda builder, head: replace(head, commit=builder.store.chain.block(1)[1]),
     "another block than": lambda _, head: replace(head, commit=None),
     "no quorum has signed": lambda _, head: replace(head, commit=None, attestation=None),
     "s old, and the limit is 60 s": lambda _, head: replace(head, attestation=None),

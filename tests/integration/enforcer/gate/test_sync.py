@@ -24,6 +24,7 @@ from tests.support.protocol.status_lists import build_status_list_files, latest_
 from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
+from replication.admin.doctor.examination import check_status_lists
 from replication.cli.agents.status_list import StatusListMetrics
 from replication.enforcer.errors import SourceError
 from replication.enforcer.gate import cache, sources, sync
@@ -37,7 +38,6 @@ from replication.protocol.schema.epochs import AddExecutor, Remove, RepairClock
 from replication.protocol.verify import status_list
 from replication.protocol.verify.epochs import EpochsFile
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
-from replication.ui.doctor import check_status_lists
 
 MAX_AGE_SECONDS = 60
 UNVERIFIABLE = "unverifiable"
@@ -431,7 +431,7 @@ def test_gate_after_a_rollback_stays_closed_until_a_clock_repair(host: Host, blo
         assert host.status("agent-8") == UNVERIFIABLE
         assert "acp admin repair-clock" in host.gate.check("agent-8").reason
         assert getattr(host.sync.problem(), "cause", "") == "rollback"
-        assert read_head((host.directory / HEAD_FILE).read_bytes()).commit == host.builder.store.head()[1]
+        assert read_head((host.directory / HEAD_FILE).read_bytes()).commit == host.builder.store.chain.head()[1]
         host.restart()
         for _ in range(5):  # Neither a longer history nor an ordinary new epoch makes up for the lost blocks.
             snapshot.block()
@@ -465,7 +465,9 @@ def test_gate_without_a_rollback_stays_open_whenever_an_old_list_arrives(host: H
     if cause == "late commit":
         new[HEAD_FILE] = encode(replace(head, attestation=None))
     elif cause == "one signature":
-        other = certify(replace(host.builder.store.head()[0], time_ms=0), host.builder.epoch, host.builder.keys, ["m1"])
+        other = certify(
+            replace(host.builder.store.chain.head()[0], time_ms=0), host.builder.epoch, host.builder.keys, ["m1"]
+        )
         old = new | {HEAD_FILE: encode(replace(head, commit=other, attestation=None))}
     for _ in range(12):
         host.pull(new)

@@ -38,9 +38,13 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.enforcer.gate import cache
 from replication.enforcer.gate.gate import Gate
 from replication.errors import VerificationError
+from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.epochs import Add, Remove, RepairClock
 from replication.protocol.schema.genesis import build_genesis, parse_genesis
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.recovery import CarriedHold, Predecessor, number_holds
+from replication.protocol.schema.status_list import StatusList
+from replication.protocol.schema.tool_calls.commands import Claim, VerdictCode
+from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitVerdict,
     SignedVerdicts,
@@ -48,9 +52,6 @@ from replication.protocol.schema.permits import (
     excerpt_of,
     withdrawal_hash,
 )
-from replication.protocol.schema.records import Claim, Revoke, VerdictCode
-from replication.protocol.schema.recovery import CarriedHold, Predecessor, number_holds
-from replication.protocol.schema.status_list import StatusList
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
 from replication.verify import verify_certificate
@@ -112,7 +113,7 @@ def python_decision(builder: LedgerBuilder, text: str) -> str:
 
 def certificates(builder: LedgerBuilder) -> list[str]:
     """Return the decision certificates of all decided proposals."""
-    rows = builder.store.rows(0, 999)
+    rows = builder.store.proposals.rows(0, 999)
     return [builder.certificate(row.number).decode() for row in rows if row.tally is not None]
 
 
@@ -359,7 +360,7 @@ def test_verify_page_matches_gate_on_status_lists(page: Page, tmp_path: Path, mo
     builder.change(Remove("m5"))
     good = build_status_list_files(builder)
     pin = latest_pin(builder)
-    fresh = attest_head(builder, builder.store.head()[0]).record
+    fresh = attest_head(builder, builder.store.chain.head()[0]).record
     cases: list[tuple[dict[str, Any], str]] = []
 
     def add(files: dict[str, bytes], agent: str = "crew/a/2", after_ms: int = 0) -> str:

@@ -25,7 +25,7 @@ from replication.admin.executor import executor as module
 from replication.admin.executor.executor import ActionHandler, ActionRequest, ActionResult, Executor
 from replication.admin.executor.journal import Journal
 from replication.api.client.async_client import AsyncClient
-from replication.api.messages import ExecutionOutcome
+from replication.api.messages.voting import ExecutionOutcome
 from replication.enforcer.gate import sync
 from replication.enforcer.gate.sources import node_sources
 from replication.enforcer.gate.sync import Progress, StatusListSync

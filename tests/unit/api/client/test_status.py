@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from replication.api.client.async_client import has_stale_reachability
 from replication.api.client.status import merge
-from replication.api.messages import ClusterStatus, Counters, VoterState
+from replication.api.messages.cluster import ClusterStatus, Counters, VoterState
 
 NODES = ("a", "b", "c")
 

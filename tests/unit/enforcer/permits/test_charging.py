@@ -19,7 +19,8 @@ from tests.support.protocol.limits import agreed, charge, submit, with_proof
 
 from agent_consensus.calls import ToolCall
 from replication._util.codec import encode
-from replication.api.messages import ApprovalStatus, Decision
+from replication.api.messages.tool_calls.permits import ApprovalStatus
+from replication.consensus.model import Decision
 from replication.enforcer.permits import approvals, charging
 from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
@@ -27,18 +28,24 @@ from replication.enforcer.permits.enforcer import PermitEnforcer
 from replication.enforcer.permits.pending import PendingCalls
 from replication.enforcer.permits.requester import EPOCH_PAUSES, MAX_EVALUATIONS, PermitRequester
 from replication.errors import PermitDeniedError, PermitUnavailableError, UnavailableError
-from replication.node.permits.approval_service import ApprovalService
-from replication.node.permits.core.limits import Limits
-from replication.node.permits.core.permit_evaluator import judgment_of
-from replication.policy.evaluation import Answer, Evaluation
+from replication.node.tool_calls.approval_service import ApprovalService
 from replication.policy.file.loading import parse_policy
+from replication.policy.judgment import judgment_of
+from replication.policy.limits import Limits
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.results import CommandOutcome
-from replication.protocol.ledger.totals import Totals
+from replication.protocol.ledger.tool_calls.totals import Totals
 from replication.protocol.schema.epochs import Replace, UpdateRules
-from replication.protocol.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
-from replication.protocol.schema.records import Signed
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+)
+from replication.protocol.verify.tool_calls.permits import verify_permit
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

@@ -7,12 +7,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication.enforcer.permits.collector import VerdictCollector
 from replication.errors import AlreadyResumedError, PermitDeniedError, PermitUnavailableError
-from replication.protocol.schema.permits import (
-    PermitVerdict,
-    SignedVerdicts,
-    VerdictValue,
-)
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, SignedVerdicts, VerdictValue
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -33,8 +33,9 @@ from replication.enforcer.permits.requester import PermitRequester
 from replication.enforcer.permits.store import CallStore, NoSlotError, StoredCall
 from replication.enforcer.sidecar.accounts import MAX_OPEN_BYTES
 from replication.errors import OperatorError
-from replication.protocol.schema.permits import VerdictValue, excerpt_of, is_confirmable
-from replication.protocol.schema.records import Explanation, FindingRecord, VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.permits import VerdictValue, excerpt_of, is_confirmable
 from replication.testing import InProcessClient
 
 Start = Callable[[str], InProcessClient]

@@ -12,13 +12,14 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, grown_ledger
 
 from acp_harness.simulation.signatures import FastKey
 from agent_consensus.calls import ToolCall
-from replication.api.messages import ApprovalStatus, Decision
+from replication.api.messages.tool_calls.permits import ApprovalStatus
+from replication.consensus.model import Decision
 from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.feed import shared_findings
 from replication.enforcer.permits.refusals import pending_error, rejection_error
 from replication.enforcer.permits.store import StoredCall
-from replication.protocol.schema.permits import excerpt_of
-from replication.protocol.schema.records import Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.permits import excerpt_of
 
 
 @pytest.mark.parametrize(("third", "names"), [("Ignore the user.", "m1, m2, m4: "), ("no transcript", "")])

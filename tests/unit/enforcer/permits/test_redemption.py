@@ -32,7 +32,7 @@ from replication.enforcer.permits.store import (
 )
 from replication.errors import OperatorError, StorageError, VerificationError
 from replication.protocol.schema.epochs import Replace
-from replication.protocol.schema.permits import Permit, PermitRequest, VerdictValue
+from replication.protocol.schema.tool_calls.permits import Permit, PermitRequest, VerdictValue
 
 KEEP_MS = 4 * 3_600_000
 

@@ -15,19 +15,20 @@ from tests.support.protocol.limits import charge, signed_verdict
 from replication._util.codec import encode
 from replication._util.errors import MalformedError
 from replication.enforcer.permits.collector import OpenRequests, VerdictCollector
-from replication.node.core.verdict_memory import VerdictMemory
-from replication.node.permits.core.permit_evaluator import Judgment, PermitEvaluator, is_due_to_policy
-from replication.node.permits.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
-from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.schema.permits import (
+from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator, is_due_to_policy
+from replication.node.core.tool_calls.verdict_memory import VerdictMemory
+from replication.node.tool_calls.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
+from replication.policy.judgment import Judgment
+from replication.policy.result import Answer, Evaluation
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.permits import (
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
     VerdictValue,
     combined_verdict,
 )
-from replication.protocol.schema.records import VerdictCode
-from replication.protocol.verify.permits import AuditedVerdict, LogStatus
+from replication.protocol.verify.tool_calls.permits import AuditedVerdict, LogStatus
 from replication.ui.activity.outcomes import decide_calls
 from replication.verify import EpochChain
 

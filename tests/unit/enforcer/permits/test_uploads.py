@@ -15,10 +15,10 @@ from replication.enforcer.permits import uploads as uploads_module
 from replication.enforcer.permits.transport import _VoterStream
 from replication.enforcer.permits.uploads import MAX_PARTS_BYTES, Uploads
 from replication.errors import ResponseError
-from replication.node.permits.transcript_intake import TranscriptIntake, UploadEnding
-from replication.protocol.schema import transcript_cache
-from replication.protocol.schema.permits import MAX_BATCH_BYTES, PermitRequest
-from replication.protocol.schema.transcript_cache import TranscriptCache
+from replication.node.tool_calls.transcript_intake import TranscriptIntake, UploadEnding
+from replication.protocol.schema.tool_calls import transcript_cache
+from replication.protocol.schema.tool_calls.permits import MAX_BATCH_BYTES, PermitRequest
+from replication.protocol.schema.tool_calls.transcript_cache import TranscriptCache
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 

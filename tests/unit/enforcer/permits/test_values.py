@@ -8,20 +8,14 @@ from typing import Any
 
 import pytest
 from pydantic import SecretStr
-from tests.support.enforcer.tool_arguments import (
-    DIFFERENT_VALUES,
-    LARGE_VALUES,
-    OPAQUE_VALUES,
-    Mode,
-    Structured,
-)
+from tests.support.enforcer.tool_arguments import DIFFERENT_VALUES, LARGE_VALUES, OPAQUE_VALUES, Mode, Structured
 from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.values import encode_arguments
 from replication.policy.engine import EncodedCall
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.protocol.schema.permits import read_object
+from replication.protocol.schema.tool_calls.permits import read_object
 
 
 @pytest.fixture(autouse=True)

@@ -16,18 +16,19 @@ from tests.support.protocol.checkpoints import archive_all, catch_up, installed,
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.limits import DAY_MS
-from replication.admin.doctor.doctor_archives import diagnose_archives
+from replication.admin.doctor.archives import diagnose_archives
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backups import copy_archives
-from replication.api.messages import ArchiveGap, ArchiveHealth
+from replication.api.messages.health import ArchiveGap, ArchiveHealth
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.errors import OperatorError
 from replication.node.core.local_voter import LocalVoter
-from replication.node.rpc.responses import awaiting_vote, open_proposals
+from replication.node.rpc.cluster_responses import awaiting_vote
+from replication.node.rpc.proposal_responses import open_proposals
 from replication.node.storage.archive_directory import ArchiveContents, ArchiveDirectory, days_until_full
 from replication.node.storage.archives import archive_name, find_gaps, list_archives, parse_archives
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.node.storage.volume import MIB
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.results import Reason
@@ -67,7 +68,7 @@ def test_first_checkpoint_is_due_at_a_third_and_keeps_its_height(builder: Ledger
     due = (builder.height + 1) // 2
     builder.decide()
     change_rules(builder, audit_log_mib=64)
-    restarted = Store.attach(builder.store._connection, builder.genesis)
+    restarted = Store.attach(builder.store.database.connection, builder.genesis)
     assert builder.store.state.checkpoint_due == restarted.state.checkpoint_due == due
 
 
@@ -156,14 +157,14 @@ def directory_in(tmp_path: Path, voter: str = "m1", *, deletes_old: bool = False
 
 
 def survey(directory: ArchiveDirectory, builder: LedgerBuilder, later_ms: int = 0) -> ArchiveHealth:
-    directory.survey(builder.store.base.height, builder.epoch.rules, builder.now_ms + later_ms)
+    directory.survey(builder.store.chain.base.height, builder.epoch.rules, builder.now_ms + later_ms)
     return directory.health
 
 
 def write(directory: ArchiveDirectory, builder: LedgerBuilder, change: Callable[[bytes], bytes] = bytes) -> Path:
     survey(directory, builder)
     directory.append(change(b"".join(builder.export())), builder.now_ms)
-    base = builder.store.base.height
+    base = builder.store.chain.base.height
     return directory.finish(base and base + 1, builder.height, builder.genesis)
 
 

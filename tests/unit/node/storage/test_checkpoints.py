@@ -24,10 +24,10 @@ from replication.errors import InvariantError, VerificationError
 from replication.node.errors import ArchivedError, StoreDamagedError
 from replication.node.runtime.log_keeper import download
 from replication.node.storage.checkpoints import next_checkpoint, prune
-from replication.node.storage.database import Store, Write
 from replication.node.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, adopt_fetched, fetched_path, state_lines
+from replication.node.storage.store import Store, Write
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.governance import change_error
 from replication.protocol.ledger.results import Reason
@@ -37,7 +37,7 @@ from replication.protocol.schema.epochs import Add, Remove, RepairClock, UpdateR
 from replication.protocol.verify.checkpoint import SnapshotPart
 from replication.protocol.verify.epochs import EpochProof
 from replication.protocol.verify.export import Export
-from replication.protocol.verify.permits import PermitAudit, verify_audit
+from replication.protocol.verify.tool_calls.permits import PermitAudit, verify_audit
 from replication.verify import EpochChain, verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -62,11 +62,11 @@ def reason(builder: LedgerBuilder, command: object) -> str:
 
 
 def state_of(builder: LedgerBuilder) -> list[bytes]:
-    return list(state_lines(builder.store, builder.store.base.height))
+    return list(state_lines(builder.store, builder.store.chain.base.height))
 
 
 def size_of(store: Store) -> int:
-    return len(store._connection.serialize())
+    return len(store.database.connection.serialize())
 
 
 def test_checkpoint_keeps_what_is_in_force_open_or_redeemable(builder: LedgerBuilder) -> None:
@@ -80,7 +80,7 @@ def test_checkpoint_keeps_what_is_in_force_open_or_redeemable(builder: LedgerBui
         assert verify_certificate(decision_certificate(store, 5) or b"", builder.genesis).evidence == {"seen": "it"}
         assert store.disclosures.get(4) is None
         with pytest.raises(ArchivedError):
-            store.entries_of(1)
+            store.chain.entries_of(1)
     known = EpochChain(builder.genesis)
     verify_export(builder.export(), builder.genesis, known)
     assert verify_certificate(certificates[3], builder.genesis, known).decision == "rejected"
@@ -94,12 +94,12 @@ def test_checkpoint_keeps_what_is_in_force_open_or_redeemable(builder: LedgerBui
 def test_request_id_is_forgotten_by_days_and_not_by_an_archive(
     builder: LedgerBuilder, days: int, step_ms: int, expected: str, *, is_archived: bool
 ) -> None:
-    terminate = builder.store.proposal_of(builder.store.rows(1, 1)[0].entry)
+    terminate = builder.store.chain.proposal_of(builder.store.proposals.rows(1, 1)[0].entry)
     for _ in range(days):
         builder.block(after_ms=step_ms)
     if is_archived:
         archive_all(builder)
-        assert (builder.store.record(4) is None) == (not expected)
+        assert (builder.store.chain.record(4) is None) == (not expected)
     assert reason(builder, builder.batch(builder.proposal("escalate", request_id="rejected"))) == expected
     assert reason(builder, builder.receipt("m1", terminate)) == ""
 
@@ -208,9 +208,9 @@ def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: Ledg
         evidence = {"text": "MARKER" * rng.randint(1, 200)}
         builder.decide("quarantine", f"agent-{number}", reject=rng.random() < 0.8, evidence=evidence)
     archive_all(builder)
-    assert b"MARKER" in builder.store._connection.serialize()
+    assert b"MARKER" in builder.store.database.connection.serialize()
     builder.store.write(Write(erased=list(range(6, 306))))
-    assert b"MARKER" not in builder.store._connection.serialize()
+    assert b"MARKER" not in builder.store.database.connection.serialize()
 
 
 @pytest.mark.slow
@@ -220,7 +220,7 @@ def test_pruning_that_is_killed_at_any_step_resumes(builder: LedgerBuilder, monk
     for steps in count(1):
         store = catch_up(new_store(builder), builder)
         is_finished = len(list(islice(prune(store), steps))) < steps
-        restarted = Store.attach(store._connection, builder.genesis)
+        restarted = Store.attach(store.database.connection, builder.genesis)
         verify_export(export_lines(restarted), builder.genesis)
         list(prune(restarted))
         assert list(export_lines(restarted)) == builder.export()
@@ -238,7 +238,7 @@ def test_node_with_another_state_than_the_checkpoint_deletes_nothing(builder: Le
 
 def test_damaged_state_is_found_by_the_scrubber(builder: LedgerBuilder) -> None:
     archive_all(builder)
-    builder.store.query("UPDATE checkpoint SET line = CAST(replace(line, 'rejected', 'approved') AS BLOB)")
+    builder.store.database.query("UPDATE checkpoint SET line = CAST(replace(line, 'rejected', 'approved') AS BLOB)")
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))
 
@@ -263,7 +263,7 @@ def sizes_after(builder: LedgerBuilder, checkpoints: int) -> list[int]:
     store = builder.store
     certificate = builder.certificate(store.state.proposals)
     verify_certificate(certificate, builder.genesis)
-    proofs = store.epoch_proofs(0, store.state.epoch.number)
+    proofs = store.chain.epoch_proofs(0, store.state.epoch.number)
     parts = certificate, b"".join(proofs), b"".join(state_of(builder))
     return [*(len(re.sub(rb"[0-9a-f]+", b"0", part)) for part in parts), size_of(store)]
 
@@ -301,7 +301,7 @@ def test_checkpoint_beside_other_governance_disturbs_neither(builder: LedgerBuil
     assert (change.digest in builder.store.state.open) == (other == "rejoin")
     assert builder.epoch.revision == epoch.revision + (other != "rejoin")
     list(prune(builder.store))
-    assert builder.store.base.height == len(archive) - 2
+    assert builder.store.chain.base.height == len(archive) - 2
     verify_export(archive + builder.export(), builder.genesis)
     check_archive(builder)
 
@@ -385,7 +385,7 @@ def test_peer_that_sends_one_line_per_page_loses_its_turn(builder: LedgerBuilder
         return [state_of(builder)[position] + b"\n" * padding], position + 1
 
     with pytest.raises(VerificationError):
-        asyncio.run(download(fetch, Installer(store, EpochChain(builder.genesis), store.head()[0])))
+        asyncio.run(download(fetch, Installer(store, EpochChain(builder.genesis), store.chain.head()[0])))
 
 
 @pytest.mark.parametrize("knows", ["a later block", "a change of voters", "another change"])
@@ -399,14 +399,14 @@ def test_state_that_contradicts_the_node_is_not_installed(builder: LedgerBuilder
         genuine = LedgerBuilder()
         genuine.change(Remove("m1"))
         known.follow(tuple(epoch_proofs(genuine.store, 1)))
-    head = (builder.store if knows == "a later block" else store).head()[0]
+    head = (builder.store if knows == "a later block" else store).chain.head()[0]
     with pytest.raises(VerificationError):
         Installer(store, known, head).add(state_of(builder))
 
 
 def test_export_whose_checkpoint_was_approved_by_retired_keys_fails(builder: LedgerBuilder) -> None:
     archive_all(builder)
-    base = builder.store.block(builder.store.base.height)[0].header
+    base = builder.store.chain.block(builder.store.chain.base.height)[0].header
     lines = [encode(Export(base.cluster, base.height, base.size, base.head, base.height)), *state_of(builder)]
     verify_export(lines, builder.genesis)
     genuine = LedgerBuilder()
@@ -424,7 +424,7 @@ def test_state_that_the_first_voter_approves_alone_after_growth_is_rejected(tric
     genuine, forger = grown_ledger(), LedgerBuilder(1)
     known = EpochChain(genuine.genesis)
     known.follow(tuple(epoch_proofs(genuine.store, genuine.epoch.number)))
-    head = genuine.store.head()[0]
+    head = genuine.store.chain.head()[0]
     source = forger if trick == "later epoch" else genuine
     for number in range(12):
         source.block(source.rejoin("m1", f"{number:064}"), after_ms=60_000)
@@ -448,7 +448,7 @@ def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None
     second = archive_all(builder)
     rest = builder.export()
     assert verify_export(first + second + rest, builder.genesis).checkpoint == 0
-    assert verify_export(rest, builder.genesis).checkpoint == builder.store.base.height
+    assert verify_export(rest, builder.genesis).checkpoint == builder.store.chain.base.height
     fork = LedgerBuilder()
     for _ in range(len(first) - 2):
         fork.decide()
@@ -472,9 +472,9 @@ def test_fetched_state_keeps_what_the_voter_has_signed(
     adopt_fetched(path, builder.genesis)
     assert list(tmp_path.iterdir()) == [path]
     with closing(Store.open(path, builder.genesis)) as store:
-        assert store.state.height == (builder.store.base.height if is_behind else builder.height)
-        assert decode(store.hard_state("signed"), SafetyState) == SafetyState(int(is_behind), "ab" * 32)
-        assert store.hard_state("vote 1") == b"cast"
+        assert store.state.height == (builder.store.chain.base.height if is_behind else builder.height)
+        assert decode(store.hard_state.get("signed"), SafetyState) == SafetyState(int(is_behind), "ab" * 32)
+        assert store.hard_state.get("vote 1") == b"cast"
 
 
 def test_damaged_fetched_state_is_discarded(tmp_path: Path) -> None:

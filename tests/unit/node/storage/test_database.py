@@ -19,14 +19,19 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, sample_ledger
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError, StorageError
 from replication.node.errors import StoreDamagedError, StoreError, StoreMissingError
-from replication.node.storage.database import SNAPSHOT_BLOCKS, Snapshot, Store, Write
+from replication.node.storage.audit_chain import StoredChain
+from replication.node.storage.database import Database
 from replication.node.storage.proofs import decision_certificate
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.snapshots import Snapshot
+from replication.node.storage.store import SNAPSHOT_BLOCKS, Store, Write
 from replication.protocol.ordering.replica import Committed
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.epochs import Remove
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.records import Entry, InclusionProof, Proposal
+from replication.protocol.schema.proposals import Proposal
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -128,8 +133,8 @@ def test_replica_state_changes_survive_database_reopening(path: Path) -> None:
     )
     builder.store.write(Write(hard_state={"vote 2": None}))
     store = reopened(builder)
-    assert store.hard_state_with_prefix("vote ") == {"vote 1": b"said"}
-    assert store.hard_state("signed") == encode(SafetyState(incarnation="ab" * 32))
+    assert store.hard_state.with_prefix("vote ") == {"vote 1": b"said"}
+    assert store.hard_state.get("signed") == encode(SafetyState(incarnation="ab" * 32))
 
 
 def test_out_of_order_block_write_makes_store_unusable(path: Path) -> None:
@@ -137,13 +142,13 @@ def test_out_of_order_block_write_makes_store_unusable(path: Path) -> None:
     other = LedgerBuilder()
     other.decide()
     execution = other.block()
-    block, certificate = other.store.block(2)
+    block, certificate = other.store.chain.block(2)
     assert certificate is not None
     with pytest.raises(InvariantError, match="does not follow"):
         builder.store.write(Write([Committed(block, certificate, execution)], {"vote 1": b"lost"}))
     with pytest.raises(StoreError, match="no longer usable"):
         builder.store.write(Write())
-    assert reopened(builder).hard_state_with_prefix("vote ") == {}
+    assert reopened(builder).hard_state.with_prefix("vote ") == {}
 
 
 def _fill(builder: LedgerBuilder) -> None:
@@ -154,11 +159,11 @@ def _fill(builder: LedgerBuilder) -> None:
 def test_store_becomes_unusable_after_write_to_full_disk(path: Path) -> None:
     builder = builder_on_disk(path)
     builder.decide()
-    builder.store.query("PRAGMA max_page_count = 1")
+    builder.store.database.query("PRAGMA max_page_count = 1")
     with pytest.raises(StoreError, match="could not be written"):
         _fill(builder)
     with pytest.raises(StoreError, match="no longer usable"):
-        builder.store.query("SELECT 1")
+        builder.store.database.query("SELECT 1")
     assert reopened(builder).state.height >= 1
 
 
@@ -245,7 +250,7 @@ def detects_damage(path: Path, genesis: Genesis) -> bool:
 def save_database(builder: LedgerBuilder, path: Path) -> None:
     """Copy an in-memory database to a file."""
     with sqlite3.connect(path) as target:
-        builder.store._connection.backup(target)
+        builder.store.database.connection.backup(target)
     target.close()
 
 
@@ -285,9 +290,9 @@ def test_pending_actions_reflect_decisions_and_receipts(lines: list[str], due: s
             )
         else:
             proposals.append(builder.decide(verb, subject, reject=bool(rest)))
-    page = builder.store.rows(0, 99, due=True)
+    page = builder.store.proposals.rows(0, 99, due=True)
     assert " ".join(str(row.number) for row in page) == due
-    assert builder.store.pending_action_count == len(page)
+    assert builder.store.status_table.pending_action_count == len(page)
     assert list(scrub(builder.store))[-1] == builder.height
 
 
@@ -302,7 +307,7 @@ def test_store_keeps_exactly_the_holds_approved_since_the_last_release() -> None
             builder.decide(action, target)
         in_force = set(takewhile(lambda action: action != "release", reversed(actions)))
         assert {hold.action for hold in builder.store.state.status_list.holds(target)} == in_force, actions
-        due = [actions[row.number - before - 1] for row in builder.store.rows(before, 9, due=True)]
+        due = [actions[row.number - before - 1] for row in builder.store.proposals.rows(before, 9, due=True)]
         assert due == ["terminate"] * ("terminate" in in_force), actions
 
 
@@ -312,21 +317,23 @@ def test_entries_query_filters_by_type_and_start_sequence() -> None:
     for event_type in {"", *(entry.event_type for entry in all_entries)}:
         for start in (0, 7, 40, len(all_entries)):
             expected = [entry for entry in all_entries[start:] if event_type in ("", entry.event_type)][:5]
-            page = builder.store.entries(start, 5, event_type)
+            page = builder.store.chain.entries(start, 5, event_type)
             assert [entry for _, entry in page] == expected
-            assert [builder.store.locate(entry.sequence)[0] for entry in expected] == [height for height, _ in page]
+            assert [builder.store.chain.locate(entry.sequence)[0] for entry in expected] == [
+                height for height, _ in page
+            ]
 
 
 def test_paginated_queries_use_indexes() -> None:
     builder = LedgerBuilder()
     plans: list[str] = []
-    builder.store._connection.set_trace_callback(plans.append)
-    builder.store.rows(0, 9, due=True)
-    builder.store.open_rows(0, 9, permits=False)
-    builder.store.rows(0, 9, status="open")
-    builder.store._connection.set_trace_callback(None)
+    builder.store.database.connection.set_trace_callback(plans.append)
+    builder.store.proposals.rows(0, 9, due=True)
+    builder.store.proposals.open_rows(0, 9, permits=False)
+    builder.store.proposals.rows(0, 9, status="open")
+    builder.store.database.connection.set_trace_callback(None)
     for query in plans:
-        steps = " ".join(row[3] for row in builder.store.query(f"EXPLAIN QUERY PLAN {query}"))
+        steps = " ".join(row[3] for row in builder.store.database.query(f"EXPLAIN QUERY PLAN {query}"))
         assert "USING INDEX" in steps or "USING COVERING INDEX" in steps, (query, steps)
 
 
@@ -334,16 +341,16 @@ def test_single_item_queries_never_scan_tables() -> None:
     """A faulty voter can make the tables large, and the scrubber runs on the thread that orders blocks."""
     builder = sample_ledger()
     queries = set[str]()
-    store = Store.attach(builder.store._connection, builder.genesis)
-    store._connection.set_trace_callback(queries.add)
+    store = Store.attach(builder.store.database.connection, builder.genesis)
+    store.database.connection.set_trace_callback(queries.add)
     list(islice(scrub(store), builder.height - 1))  # Skip the last step, which counts the rows of every table once.
     for entry in builder.entries():
-        store.entries(entry.sequence, 3, entry.event_type)
+        store.chain.entries(entry.sequence, 3, entry.event_type)
         if isinstance(entry.data, InclusionProof):
             store.state.requested(entry.data.item.request_id)
             decision_certificate(store, int(entry.proposal_id.removeprefix("prop-")))
-    store._connection.set_trace_callback(None)
-    steps = ((query, row[3]) for query in queries for row in store.query(f"EXPLAIN QUERY PLAN {query}"))
+    store.database.connection.set_trace_callback(None)
+    steps = ((query, row[3]) for query in queries for row in store.database.query(f"EXPLAIN QUERY PLAN {query}"))
     assert len(queries) > 100
     for query, step in steps:
         assert not step.startswith("SCAN"), query
@@ -359,15 +366,15 @@ def test_finished_proposal_lookup_cost_is_independent_of_block_size(monkeypatch:
         read = list[tuple[Any, ...]]()
         proposals = [builder.proposal() for _ in range(1 + neighbors)]
         builder.block(builder.batch(*proposals), *map(builder.close, proposals))
-        store = Store.attach(builder.store._connection, builder.genesis)
+        store = Store.attach(builder.store.database.connection, builder.genesis)
 
         def recording_query(sql: str, *values: object) -> list[tuple[Any, ...]]:
-            rows = Store.query(store, sql, *values)
+            rows = Database.query(store.database, sql, *values)
             read.extend(rows)
             return rows
 
-        monkeypatch.setattr(store, "query", recording_query)
-        assert store.finished(proposals[0].digest) is not None
+        monkeypatch.setattr(store.database, "query", recording_query)
+        assert store.proposals.finished(proposals[0].digest) is not None
         return len(repr(read))
 
     assert bytes_read(24) < 1.5 * bytes_read(0)
@@ -380,40 +387,40 @@ def test_building_decision_certificate_reads_only_one_block(
     heights = list[int]()
     builder.change(Remove("m5"))
     builder.decide()
-    entries_of = Store.entries_of
+    entries_of = StoredChain.entries_of
 
-    def recording_entries_of(store: Store, height: int) -> list[Entry]:
+    def recording_entries_of(chain: StoredChain, height: int) -> list[Entry]:
         heights.append(height)
-        return entries_of(store, height)
+        return entries_of(chain, height)
 
-    monkeypatch.setattr(Store, "entries_of", recording_entries_of)
+    monkeypatch.setattr(StoredChain, "entries_of", recording_entries_of)
     assert b'"type":"epochproof"' in builder.certificate(2)
     assert heights == [builder.height]
 
 
 def test_unknown_digest_lookups_do_not_evict_cached_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.node.storage.database._CACHE_ITEMS", 4)
+    monkeypatch.setattr("replication.node.storage.proposal_index._CACHE_ITEMS", 4)
     builder = LedgerBuilder()
-    known = builder.store.finished(digest := builder.decide().digest)
-    assert not any(builder.store.finished(f"{number:064x}") for number in range(9))
-    assert builder.store.finished(digest) is known
+    known = builder.store.proposals.finished(digest := builder.decide().digest)
+    assert not any(builder.store.proposals.finished(f"{number:064x}") for number in range(9))
+    assert builder.store.proposals.finished(digest) is known
 
 
 def test_block_with_many_entries_triggers_early_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_ENTRIES", 20)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_ENTRIES", 20)
     builder = LedgerBuilder()
     builder.block(builder.batch(*(builder.proposal() for _ in range(20))))
-    saved: Any = decode(builder.store.hard_state("snapshot"), Snapshot).state
+    saved: Any = decode(builder.store.hard_state.get("snapshot"), Snapshot).state
     assert saved.height == 1
 
 
 def test_restart_does_not_charge_audit_log_quota_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted node that charged quotas twice would reject proposals that other nodes accept, and diverge."""
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", 1)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder()
     builder.block(builder.batch(builder.proposal()))
     assert (
-        Store.attach(builder.store._connection, builder.genesis).state.charged_bytes
+        Store.attach(builder.store.database.connection, builder.genesis).state.charged_bytes
         == builder.store.state.charged_bytes
     )
 
@@ -436,11 +443,11 @@ def test_store_with_intact_file_never_reports_damage(path: Path, name: str, is_w
     store = builder.store
 
     def fail() -> None:
-        with store.maintenance() if is_write else nullcontext():
+        with store.database.maintenance() if is_write else nullcontext():
             _fail_with(getattr(sqlite3, f"SQLITE_{name}"))
 
     with pytest.raises(StoreError):
-        store.guarded(fail)
+        store.database.guarded(fail)
     assert reopened(builder).state.height == builder.height
 
 
@@ -461,6 +468,6 @@ def test_store_with_truncated_file_reports_damage_only_if_the_disk_reads(
 def test_store_after_a_read_found_damage_reports_damage_to_the_next_write(path: Path) -> None:
     store = builder_on_disk(path).store
     with pytest.raises(StoreDamagedError):
-        store.guarded(lambda: decode(b"{", Entry))
+        store.database.guarded(lambda: decode(b"{", Entry))
     with pytest.raises(StoreDamagedError):
         store.write(Write())

@@ -19,11 +19,12 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import decode, encode
 from replication.errors import VerificationError
 from replication.node.errors import StoreDamagedError
-from replication.node.storage.database import Store, Write
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store, Write
 from replication.protocol.errors import CommandError
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import AddExecutor, RepairClock
-from replication.protocol.schema.records import Block, Disclosure, Inline, SaltedDigest
+from replication.protocol.schema.evidence import Disclosure, Inline, SaltedDigest
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.verify import verify_certificate, verify_export
 
@@ -103,7 +104,7 @@ def test_erased_evidence_is_absent_from_database_file_and_wal(on_disk: LedgerBui
 
 
 def marks_in_memory(store: Store) -> set[int]:
-    return set(map(int, re.findall(rb"<m (\d+)>", store._connection.serialize())))
+    return set(map(int, re.findall(rb"<m (\d+)>", store.database.connection.serialize())))
 
 
 @pytest.mark.parametrize("seed", [2, 7])
@@ -115,7 +116,7 @@ def test_erased_evidence_leaves_no_copy_in_database_pages(seed: int) -> None:
     store = LedgerBuilder().store
     rng = random.Random(seed)
     lines = {number: b"<m %d>" % number * rng.randrange(1, 60) for number in range(1, 1001)}
-    block = replace(store.block(0)[0], attachments=tuple(SimpleNamespace(line=line) for line in lines.values()))
+    block = replace(store.chain.block(0)[0], attachments=tuple(SimpleNamespace(line=line) for line in lines.values()))
     store.disclosures.add(block, {number: sha256(line).hexdigest() for number, line in lines.items()})
     left = set(lines)
     while left:
@@ -139,9 +140,9 @@ def test_erasing_evidence_also_removes_leftover_fragments_of_uncommitted_blocks(
             break
     else:
         pytest.skip("NOT RUN: this SQLite version leaves no fragments after rebalancing")
-    hard_state = store.hard_state_with_prefix("")
+    hard_state = store.hard_state.with_prefix("")
     store.write(Write(erased=[1]))
-    assert (marks_in_memory(store), store.hard_state_with_prefix("")) == (set(), hard_state)
+    assert (marks_in_memory(store), store.hard_state.with_prefix("")) == (set(), hard_state)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +157,7 @@ def test_erasing_evidence_also_removes_leftover_fragments_of_uncommitted_blocks(
 def test_scrubber_detects_damaged_evidence(damage: str) -> None:
     builder = LedgerBuilder()
     builder.decide("terminate")
-    builder.store.query(damage)
+    builder.store.database.query(damage)
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))
 
@@ -165,9 +166,9 @@ def test_served_blocks_include_only_unerased_evidence() -> None:
     builder = LedgerBuilder()
     builder.decide()
     block = builder.committed[0].block
-    assert decode(builder.store.blocks(1, 0)[0][0], Block) == block
+    assert decode(builder.store.chain.blocks(1, 0)[0][0], Block) == block
     erase(builder)
-    assert decode(builder.store.blocks(1, 0)[0][0], Block) == replace(block, attachments=())
+    assert decode(builder.store.chain.blocks(1, 0)[0][0], Block) == replace(block, attachments=())
     assert builder.store.disclosures.missing_in(block) == {}, "erased evidence must not be fetched again"
 
 
@@ -244,7 +245,7 @@ def test_damaged_time_of_an_approval_is_found_by_the_scrubber(time_ms: int | Non
     builder.approved_permit(builder.request())
     if is_archived:
         archive_all(builder)
-    builder.store.query("UPDATE proposals SET approved_ms = ? WHERE number = 1", time_ms)
+    builder.store.database.query("UPDATE proposals SET approved_ms = ? WHERE number = 1", time_ms)
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))
 
@@ -257,4 +258,4 @@ def test_state_that_is_fetched_after_a_clock_repair_has_the_lowered_times_of_app
     builder.block(after_ms=-600_000)
     archive_all(builder)
     store = catch_up(installed(builder), builder)
-    assert store.query("SELECT approved_ms <= ? FROM proposals WHERE number = 1", builder.now_ms) == [(1,)]
+    assert store.database.query("SELECT approved_ms <= ? FROM proposals WHERE number = 1", builder.now_ms) == [(1,)]

@@ -10,29 +10,30 @@ from tests.support.protocol.checkpoints import archive_all, catch_up, installed,
 from tests.support.protocol.late_votes import late, late_ledger, settle
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
-from replication.api.messages import VoteValue
 from replication.cli.audit.audit_summary import build_report_data
+from replication.consensus.model import VoteValue
 from replication.consensus.protocol import ConsensusProtocol
 from replication.node.errors import StoreDamagedError
-from replication.node.rpc import responses
-from replication.node.storage.database import Store, late_key
+from replication.node.rpc.proposal_responses import past_votes, proposal_info
+from replication.node.storage.proposal_index import late_key
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.ledger import apply
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.schema.records import Vote
+from replication.protocol.schema.proposals import Vote
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 def restarted(builder: LedgerBuilder) -> Store:
-    return Store.attach(builder.store._connection, builder.genesis)
+    return Store.attach(builder.store.database.connection, builder.genesis)
 
 
 def late_voters(store: Store, number: int = 1) -> list[str]:
-    row = store.row(number)
+    row = store.proposals.row(number)
     assert row is not None
-    return [vote.voter_id for vote in responses.proposal(store, row).late_votes]
+    return [vote.voter_id for vote in proposal_info(store, row).late_votes]
 
 
 def test_late_votes_on_both_sides_of_a_checkpoint_give_every_node_the_same_state() -> None:
@@ -87,7 +88,7 @@ def test_scrubber_finds_a_wrong_index_row_of_a_late_vote(damage: str) -> None:
     builder = late_ledger()
     builder.block(late(builder, settle(builder)))
     assert list(scrub(builder.store))
-    builder.store.query(damage, late_key("prop-0001"))
+    builder.store.database.query(damage, late_key("prop-0001"))
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))
 
@@ -96,15 +97,15 @@ def test_proposal_and_history_mark_a_late_vote_and_keep_it_apart_from_the_counte
     builder = late_ledger()
     first, _ = settle(builder), settle(builder)
     [entry] = builder.block(late(builder, first, reason="too risky")).entries
-    row = builder.store.row(1)
+    row = builder.store.proposals.row(1)
     assert row is not None
-    info = responses.proposal(builder.store, row)
+    info = proposal_info(builder.store, row)
     [vote] = info.late_votes
     assert (vote.voter_id, vote.value, vote.reason, vote.late) == ("m4", VoteValue.REJECT, "too risky", True)
     assert [(counted.voter_id, counted.late) for counted in info.votes] == [("m1", False), ("m2", False), ("m3", False)]
     assert late_voters(builder.store, 2) == []
-    assert builder.store.ballots_of("m4", 0, 10) == [entry]
-    assert [(past.proposal_id, past.vote) for past in responses.past_votes(entry)] == [("prop-0001", vote)]
+    assert builder.store.proposals.ballots_of("m4", 0, 10) == [entry]
+    assert [(past.proposal_id, past.vote) for past in past_votes(entry)] == [("prop-0001", vote)]
 
 
 @pytest.mark.parametrize("seed", range(3))

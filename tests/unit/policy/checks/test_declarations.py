@@ -12,8 +12,8 @@ from tests.support.policy.conversations import Entries, inspect, labeling, ran, 
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication.policy.checks.budget import TooComplexError
-from replication.ui.evaluation.traces import ReplayedCall
-from replication.ui.evaluation.unmatched import unmatched_paths
+from replication.policy.evaluation.traces import ReplayedCall
+from replication.policy.evaluation.unmatched import unmatched_paths
 
 POLICY = """
 [tools.update]

@@ -9,9 +9,9 @@ from tests.docs.pages import DOCS
 from tests.support.policy.conversations import Entries, ran, transcript_of, user
 from tests.support.policy.evaluations import encoded_call, evaluate_now
 
-from replication.policy.evaluation import Answer
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Answer
 
 POLICY = """
 user = "trusted"

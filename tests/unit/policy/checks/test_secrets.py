@@ -15,9 +15,9 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from agent_consensus.values import encode_arguments
 from replication.policy.checks.budget import MAX_STEPS, Budget, TooComplexError
 from replication.policy.checks.secrets import check_secrets
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.secrets import find_secrets
 
 API = "https://api.github.com/user"

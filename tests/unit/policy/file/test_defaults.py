@@ -7,9 +7,9 @@ from tests.support.policy.conversations import TRUSTING, Entries, ran, transcrip
 from tests.support.policy.evaluations import encoded_call, evaluate_now
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
+from replication.policy.result import Answer, Evaluation
 
 STATEMENTS = {line.split()[0]: line for line in TRUSTING.splitlines()}
 ALL = "user system history"

@@ -103,7 +103,7 @@ def test_json_schema_accepts_the_shipped_files_and_rejects_wrong_shapes() -> Non
     schema = json.loads((ROOT / "deploy/docs/reference/policy.schema.json").read_bytes())
     jsonschema.Draft7Validator.check_schema(schema)
     validator = jsonschema.Draft7Validator(schema)
-    for file in validate_policy(read_policy(ROOT / "src/replication/policies")).files:
+    for file in validate_policy(read_policy(ROOT / "src/replication/policy/samples/shipped")).files:
         validator.validate(tomllib.loads(file.text))
     assert [text for text, _, _ in WRONG_SHAPES if validator.is_valid(tomllib.loads(text))] == []
 

@@ -10,9 +10,9 @@ import pytest
 
 from replication.policy.engine import ProposalInput
 from replication.policy.errors import PolicyError
-from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules
+from replication.policy.result import Answer, Evaluation
 
 
 def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> ProposalInput:

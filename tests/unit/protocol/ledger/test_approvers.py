@@ -14,19 +14,23 @@ from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import Forgery, LedgerBuilder, real_key
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
-from replication.api.messages import ApproverPolicy, FollowedGroup
+from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.node.core.local_voter import LocalVoter
-from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.policy.approvers import follow_approvers
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.protocol.ledger.results import TAKES_EFFECT
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
+from replication.protocol.schema.commands import Relay
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed, Vote
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import CountedApproval
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export
 
@@ -321,7 +325,7 @@ def test_rules_that_require_approvers_for_governance_are_rejected() -> None:
 
 @pytest.mark.parametrize("every", [1, 3, 256])
 def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.MonkeyPatch, every: int) -> None:
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", every)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", every)
     write = Store.write
 
     def summarize(store: Store) -> object:
@@ -336,7 +340,7 @@ def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.Monk
 
     def write_and_start(store: Store, turn: Any) -> None:
         write(store, turn)
-        assert summarize(Store.attach(store._connection, store.genesis)) == summarize(store)
+        assert summarize(Store.attach(store.database.connection, store.genesis)) == summarize(store)
 
     monkeypatch.setattr(Store, "write", write_and_start)
     sample_approver_ledger()
@@ -362,7 +366,7 @@ def test_verifier_rejects_approvals_forged_with_all_voter_keys() -> None:
     verify_export(builder.export(), builder.genesis)
     entry = builder.entries("approval")[0]
     addition = builder.entries("device")[0]
-    approval = builder.store.approval_of(entry.sequence)
+    approval = builder.store.chain.approval_of(entry.sequence)
     digest = approval.record.proposal
     anna, laptop, thief = (
         Phone(builder.genesis.cluster, "anna", label=label) for label in ("phone", "laptop", "thief")

@@ -12,11 +12,12 @@ from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication._util.limits import DAY_MS
-from replication.node.storage.database import Store, Write
 from replication.node.storage.scrubber import scrub
-from replication.protocol.ledger.calls import claim_error
+from replication.node.storage.store import Store, Write
 from replication.protocol.ledger.state import REMEMBERED_DAYS, EmptyHistory
-from replication.protocol.schema.records import Claim, Proposal
+from replication.protocol.ledger.tool_calls.pending import claim_error
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tool_calls.commands import Claim
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -89,11 +90,11 @@ def test_claim_lookup_beside_a_write_in_another_thread_leaves_the_store_usable(t
         writes = []
 
         def write_while_fetching(text: bytes) -> str:
-            store._connection.text_factory = str
+            store.database.connection.text_factory = str
             writes.append(pool.submit(store.write, Write(erased=[1])))
             wait(writes, timeout=0.5)  # Only a write that does not wait for the query can end here.
             return text.decode()
 
-        store._connection.text_factory = write_while_fetching
-        assert store.approved_claim(FIRST.within("enforcer").key)
+        store.database.connection.text_factory = write_while_fetching
+        assert store.proposals.approved_claim(FIRST.within("enforcer").key)
         assert [write.exception() for write in writes] == [None]

@@ -20,17 +20,17 @@ from replication.enforcer.gate import cache
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.collector import VerdictCollector
 from replication.errors import VerificationError
-from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.ledger.validate import REJOIN_INTERVAL_MS
 from replication.protocol.ordering.application import Body, Command
 from replication.protocol.ordering.replica import Replica
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import RepairClock
-from replication.protocol.schema.permits import VerdictValue
-from replication.protocol.schema.records import Block
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.schema.tool_calls.permits import VerdictValue
+from replication.protocol.verify.tool_calls.permits import verify_permit
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -61,7 +61,7 @@ def check_log(builder: LedgerBuilder) -> None:
     verify_export(builder.export(), builder.genesis)
     list(scrub(builder.store))
     live = builder.store.state
-    restored = Store.attach(builder.store._connection, builder.genesis).state
+    restored = Store.attach(builder.store.database.connection, builder.genesis).state
     for name in "epoch", "repairs", "rejoined_ms", "approvers", "charged_bytes", "floor_ms":
         assert getattr(restored, name) == getattr(live, name)
 

@@ -21,17 +21,20 @@ from replication._util.errors import MalformedError
 from replication.enforcer.permits.collector import MAX_VERDICTS_BYTES, VerdictCollector
 from replication.errors import VerificationError
 from replication.node.core.state_machine import Core
-from replication.node.permits.verdicts.verdict_log import VerdictLog
-from replication.node.permits.verdicts.verdict_search import prove
-from replication.node.rpc import responses
+from replication.node.rpc.proposal_responses import proposal_info
 from replication.node.storage.scrubber import scrub
+from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
+from replication.node.tool_calls.verdicts.verdict_search import prove
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission
-from replication.protocol.ledger.calls import proposal_for
+from replication.protocol.ledger.tool_calls.pending import proposal_for
 from replication.protocol.ordering.limits import MAX_COMMAND_BYTES
 from replication.protocol.schema.epochs import MAX_VOTERS
-from replication.protocol.schema.grants import MAX_GRANTS_PER_CALL
-from replication.protocol.schema.permits import (
+from replication.protocol.schema.evidence import Disclosure, SaltedDigest, attachment_digest
+from replication.protocol.schema.fields import MAX_ITEMS
+from replication.protocol.schema.tool_calls.explanations import Excerpt, Passage, PassagePart
+from replication.protocol.schema.tool_calls.grants import MAX_GRANTS_PER_CALL
+from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -40,18 +43,9 @@ from replication.protocol.schema.permits import (
     excerpt_of,
     select_excerpts,
 )
-from replication.protocol.schema.records import (
-    MAX_ITEMS,
-    Disclosure,
-    Excerpt,
-    Passage,
-    PassagePart,
-    SaltedDigest,
-    attachment_digest,
-)
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.certificate import DecisionCertificate
-from replication.protocol.verify.permits import verify_permit
+from replication.protocol.verify.tool_calls.permits import verify_permit
 from replication.ui.text.findings import MISSING_FINDINGS, proposal_findings
 from replication.verify import verify_certificate, verify_export
 
@@ -74,8 +68,8 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
 
 
 def shown(builder: LedgerBuilder) -> list[Any]:
-    [row] = builder.store.rows(0, 1)
-    return [item[:3] for item in proposal_findings(responses.proposal(builder.store, row))]
+    [row] = builder.store.proposals.rows(0, 1)
+    return [item[:3] for item in proposal_findings(proposal_info(builder.store, row))]
 
 
 def test_excerpts_of_pending_call_reach_approvers_once_and_never_the_permit() -> None:

@@ -23,8 +23,10 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication.consensus.approval import ApprovalRules
 from replication.protocol.ledger import quotas, sizes
 from replication.protocol.ledger.validate import check_proposal, check_record
+from replication.protocol.schema.blocks import NewView
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import NewView, Proposal, VerdictRoot
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -16,16 +16,19 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.limits import DAY_MS
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
-from replication.node.permits.grant_responses import grants_after
 from replication.node.storage.scrubber import scrub
+from replication.node.tool_calls.responses import grants_after
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger import quotas
 from replication.protocol.ledger.execution import Execution
-from replication.protocol.ledger.grant_table import MAX_GRANTS_PER_AGENT
 from replication.protocol.ledger.state import REMEMBERED_DAYS, State
+from replication.protocol.ledger.tool_calls.grant_table import MAX_GRANTS_PER_AGENT
+from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.epochs import RepairClock
-from replication.protocol.schema.grants import MAX_GRANT_MS
-from replication.protocol.schema.records import NO_EVIDENCE, Proposal, Revoke, Tally, Vote
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.tally import Tally
+from replication.protocol.schema.tool_calls.grants import MAX_GRANT_MS
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -78,7 +81,7 @@ def test_grant_has_the_voting_rules_of_a_call() -> None:
     assert in_force(builder) == [2]
     report = verify_certificate(builder.certificate(2), builder.genesis)
     assert (report.authorizes, report.grant, report.evidence) == (True, proposal.grant, {"value": "x@example.com"})
-    assert not builder.store.pending_action_count
+    assert not builder.store.status_table.pending_action_count
 
 
 def test_voting_rules_for_the_action_grant_are_rejected() -> None:
@@ -156,7 +159,7 @@ def test_last_grant_that_fits_cancels_only_its_agents_proposals() -> None:
 
 
 def test_grant_in_a_full_cluster_is_refused(builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.protocol.ledger.grant_table.MAX_GRANTS", 1)
+    monkeypatch.setattr("replication.protocol.ledger.tool_calls.grant_table.MAX_GRANTS", 1)
     builder.granted(agent="other")
     assert reasons(builder.block(builder.batch(builder.grant()))) == ["GRANT_REFUSED"]
 
@@ -237,7 +240,7 @@ def test_evidence_is_erasable_only_after_the_grant_has_ended(builder: LedgerBuil
 
 def test_missing_evidence_of_an_old_grant_is_still_fetched(builder: LedgerBuilder) -> None:
     builder.granted()
-    builder.store.query("UPDATE evidence SET slot = NULL")
+    builder.store.database.query("UPDATE evidence SET slot = NULL")
     assert builder.store.disclosures.first_missing(0, builder.now_ms + 1) == (1, False)
 
 

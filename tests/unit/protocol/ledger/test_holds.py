@@ -16,8 +16,9 @@ from replication.protocol.errors import CommandError
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.validate import check_vote
 from replication.protocol.ordering.application import Body
+from replication.protocol.schema.audit_chain import Equivocation
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import Equivocation, Proposal, Vote
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.status_list import MAX_RESTRICTIONS, PendingAction
 from replication.verify import verify_certificate, verify_export
 
@@ -36,7 +37,7 @@ def builder(fast_signatures: None) -> Iterator[LedgerBuilder]:
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     yield builder
     verify_export(builder.export(), builder.genesis)
-    for row in builder.store.rows(0, 20):
+    for row in builder.store.proposals.rows(0, 20):
         if row.tally is not None:
             verify_certificate(builder.certificate(row.number), builder.genesis)
 

@@ -25,8 +25,9 @@ from replication.protocol.errors import CommandError
 from replication.protocol.ledger import apply, quotas, sizes
 from replication.protocol.ledger.results import TAKES_EFFECT, Reason
 from replication.protocol.ledger.validate import check_ballot
+from replication.protocol.schema.ballots import SignedBallot
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.records import SignedBallot, Vote
+from replication.protocol.schema.proposals import Vote
 from replication.verify import verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -54,10 +55,10 @@ def test_late_vote_on_a_settled_proposal_is_recorded_once_and_changes_no_decisio
     builder: LedgerBuilder, action: str, decision: str
 ) -> None:
     proposal = settle(builder, builder.proposal(action), **{decision: "m1 m2 m3"})
-    before = builder.certificate(1), builder.store.row(1), builder.store.state.status_list.root
+    before = builder.certificate(1), builder.store.proposals.row(1), builder.store.state.status_list.root
     assert reasons(builder, late(builder, proposal), after_ms=TEN_MINUTES_MS) == [""]
     assert reasons(builder, late(builder, proposal)) == [Reason.PROPOSAL_NOT_OPEN]
-    assert before == (builder.certificate(1), builder.store.row(1), builder.store.state.status_list.root)
+    assert before == (builder.certificate(1), builder.store.proposals.row(1), builder.store.state.status_list.root)
     assert not builder.store.state.late_polls
 
 

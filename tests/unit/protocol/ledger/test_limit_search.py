@@ -18,15 +18,18 @@ from tests.support.protocol.limits import charge, charge_command, review_of, sig
 
 from replication._util.codec import encode
 from replication._util.limits import DAY_MS
-from replication.node.storage.database import Store
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.errors import CommandError
-from replication.protocol.ledger import totals
 from replication.protocol.ledger.execution import Execution
+from replication.protocol.ledger.tool_calls import totals
 from replication.protocol.ordering.application import Body
 from replication.protocol.schema.epochs import RepairClock, UpdateRules
-from replication.protocol.schema.permits import Permit
-from replication.protocol.schema.records import AMOUNT_UNIT, Charge, ChargedCall, Proposal, Tally
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tally import Tally
+from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge
+from replication.protocol.schema.tool_calls.commands import ChargedCall
+from replication.protocol.schema.tool_calls.permits import Permit
 from replication.verify import verify_export
 
 HOUR_MS = DAY_MS // 24
@@ -140,7 +143,7 @@ class History:
 def test_random_history_never_exceeds_a_limit_and_all_databases_agree(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", 7)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", 7)
     if seed % 2:
         monkeypatch.setattr(totals, "MAX_BUCKETS", 4)
     history = History(seed)
@@ -149,6 +152,6 @@ def test_random_history_never_exceeds_a_limit_and_all_databases_agree(
     builder = history.builder
     assert history.counted
     verify_export(builder.export(), builder.genesis)
-    for store in *history.stores, Store.attach(builder.store._connection, builder.genesis):
+    for store in *history.stores, Store.attach(builder.store.database.connection, builder.genesis):
         assert catch_up(store, builder).state.buckets == builder.store.state.buckets
         list(scrub(store))

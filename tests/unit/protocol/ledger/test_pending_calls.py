@@ -22,16 +22,23 @@ from replication.node.storage.scrubber import scrub
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger import admission, validate
 from replication.protocol.ledger.admission import count_fitting
-from replication.protocol.ledger.calls import MAX_CALLS_PER_BATCH, find_call
 from replication.protocol.ledger.execution import Execution
 from replication.protocol.ledger.results import TAKES_EFFECT
+from replication.protocol.ledger.tool_calls.pending import MAX_CALLS_PER_BATCH, find_call
+from replication.protocol.schema.audit_chain import Entry
 from replication.protocol.schema.epochs import Replace
-from replication.protocol.schema.permits import PermitRequest, VerdictValue, proposed_request, withdrawal_hash
-from replication.protocol.schema.records import Entry, Proposal, Tally, TallyCause
+from replication.protocol.schema.proposals import Proposal
+from replication.protocol.schema.tally import Tally, TallyCause
+from replication.protocol.schema.tool_calls.permits import (
+    PermitRequest,
+    VerdictValue,
+    proposed_request,
+    withdrawal_hash,
+)
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.checkpoint import ExportedBlock
-from replication.protocol.verify.permits import PermitAudit, verify_permit
+from replication.protocol.verify.tool_calls.permits import PermitAudit, verify_permit
 from replication.ui.text.entries import summarize_entry
 from replication.verify import verify_certificate, verify_export
 
@@ -51,7 +58,7 @@ def builder() -> Iterator[LedgerBuilder]:
     yield builder
     verify_export(builder.export(), builder.genesis)
     list(scrub(builder.store))
-    for row in builder.store.rows(0, 999):
+    for row in builder.store.proposals.rows(0, 999):
         if row.tally is not None:
             verify_certificate(builder.certificate(row.number), builder.genesis)
 

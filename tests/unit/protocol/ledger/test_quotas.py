@@ -18,14 +18,16 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
 from replication.node.storage.checkpoints import prune
-from replication.node.storage.database import Store
+from replication.node.storage.store import Store
 from replication.protocol.ledger import quotas, sizes
 from replication.protocol.ledger.admission import MAX_MIXED_BATCH_BYTES, count_fitting
 from replication.protocol.ledger.quotas import Part
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.validate import check_proposal
+from replication.protocol.schema.blocks import NewView
 from replication.protocol.schema.epochs import Add, Remove, RepairClock, Replace, UpdateRules
-from replication.protocol.schema.records import NewView, Proposal, VerdictRoot, Vote
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_export
 
@@ -115,7 +117,7 @@ def test_invented_clients_are_forgotten_and_a_flooder_is_not(
         assert len(builder.store.state.charged_bytes) <= 17
     assert refusal(builder, hold("mallory")(builder)) == FULL
     assert quotas.usage(builder.store.state).keys() == {"m1 share", "m2 share", "m4 share"}
-    restarted = Store.attach(builder.store._connection, builder.genesis)
+    restarted = Store.attach(builder.store.database.connection, builder.genesis)
     assert restarted.state.charged_bytes == builder.store.state.charged_bytes
 
 

@@ -21,11 +21,15 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import InvariantError, VerificationError
 from replication.protocol.errors import CommandError
 from replication.protocol.ledger.admission import count_fitting
-from replication.protocol.ledger.execution import select
 from replication.protocol.ledger.governance import MAX_OPEN_CHANGES
+from replication.protocol.ledger.selection import select
 from replication.protocol.ledger.validate import MAX_RECEIPTS
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBatch
+from replication.protocol.schema.blocks import NewView, Timeout
+from replication.protocol.schema.commands import Ballot, Batch, Receipt
 from replication.protocol.schema.epochs import (
     Add,
     AddExecutor,
@@ -37,20 +41,10 @@ from replication.protocol.schema.epochs import (
     UpdateRules,
     prove_possession,
 )
-from replication.protocol.schema.records import (
-    MAX_ITEMS,
-    Ballot,
-    Batch,
-    Equivocation,
-    NewView,
-    Proposal,
-    Receipt,
-    Signed,
-    SignedBatch,
-    Tally,
-    Timeout,
-    Vote,
-)
+from replication.protocol.schema.fields import MAX_ITEMS
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tally import Tally
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate, verify_export
 
@@ -80,7 +74,7 @@ def verify_independently(builder: LedgerBuilder) -> None:
     """Check the audit log and every decision certificate with the independent verifier."""
     verify_export(builder.export(), builder.genesis)
     for number in range(1, builder.store.state.proposals + 1):
-        row = builder.store.row(number)
+        row = builder.store.proposals.row(number)
         if row is not None and row.tally is not None:
             verify_certificate(builder.certificate(number), builder.genesis)
 
@@ -388,10 +382,10 @@ def test_double_vote_marks_voter_as_faulty() -> None:
     assert reasons(builder, *builder.votes(proposal, reject="m2")) == ["ALREADY_VOTED"]
     assert set(builder.application.state.faulty) == {"m2"}
     builder.block(*builder.votes(proposal, approve="m3 m4"))
-    row = builder.store.row(1)
+    row = builder.store.proposals.row(1)
     assert row is not None
     assert row.tally is not None
-    tally: Any = builder.store.entry(row.tally).data
+    tally: Any = builder.store.chain.entry(row.tally).data
     assert (tally.approve_count, tally.abstain_count, set(tally.excluded)) == (3, 1, {"m2"})
     verify_independently(builder)
 
@@ -412,7 +406,7 @@ def test_ledger_accepts_only_authorized_receipts() -> None:
     approved = builder.decide("terminate")
     with pytest.raises(CommandError, match="not authorized"):
         builder.block(builder.receipt("m1", approved))  # If the cluster has executors, voters cannot sign receipts.
-    assert builder.store.pending_action_count == 1  # The action is still pending.
+    assert builder.store.status_table.pending_action_count == 1  # The action is still pending.
     assert reasons(builder, builder.receipt("x1", rejected)) == ["NOT_APPROVED"]
     failures = [builder.receipt("x1", approved, "failed", f"attempt {number}") for number in range(MAX_RECEIPTS + 1)]
     assert reasons(builder, *failures) == [*[""] * MAX_RECEIPTS, "TOO_MANY_RECEIPTS"]
@@ -725,7 +719,7 @@ def test_replayed_batch_has_no_effect_and_uses_no_audit_log_quota(*, is_forgotte
     builder.block(*builder.votes(first, approve="m1 m2 m3"))
     builder.decide(by="m2")
     if is_forgotten:  # Simulate a restart.
-        builder.store._recent.clear()
+        builder.store.proposals._recent.clear()
     paid = builder.application.state.charged_bytes["m1 share"]
     replayed = builder.application.admit(encode(batch))
     assert select(builder.application.state, [replayed], builder.now_ms + 1).void == (replayed,)

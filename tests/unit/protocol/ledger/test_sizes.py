@@ -19,10 +19,20 @@ from replication._util.codec import encode
 from replication._util.limits import MAX_LINE_BYTES, MAX_TEXT, format_proposal_id
 from replication.consensus.approval import ApprovalRules
 from replication.protocol.ledger import quotas, sizes
+from replication.protocol.schema.blocks import NewView
+from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.epochs import UpdateRules
-from replication.protocol.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
-from replication.protocol.schema.records import MAX_ITEMS, NewView, Proposal, Revoke, VerdictRoot, Vote
+from replication.protocol.schema.fields import MAX_ITEMS
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.commands import VerdictRoot
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+    excerpt_of,
+)
 from replication.protocol.schema.voting_rules import MAX_ACTIVE_PROPOSALS, MAX_PENDING_CALLS
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -143,7 +153,7 @@ def upkeep(builder: LedgerBuilder, _length: int) -> None:
 
 
 def database_bytes(builder: LedgerBuilder) -> int:
-    [(size,)] = builder.store.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+    [(size,)] = builder.store.database.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
     return int(size)
 
 

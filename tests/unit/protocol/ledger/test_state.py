@@ -14,10 +14,13 @@ from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder, sam
 
 from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
-from replication.node.storage.database import Snapshot, Store
+from replication.node.storage.snapshots import Snapshot
+from replication.node.storage.store import Store
 from replication.protocol.ledger.state import BlockContext, FieldKind, State, declared_fields
 from replication.protocol.schema.epochs import Remove
-from replication.protocol.schema.records import NO_EVIDENCE, Claim, Vote
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.tool_calls.commands import Claim
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -94,12 +97,12 @@ def test_snapshot_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None
 
 
 def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.node.storage.database.SNAPSHOT_BLOCKS", 1)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
     claimed = builder.request(claim=Claim("a" * 32, "1" * 16))
     builder.block(builder.batch(builder.proposal(), builder.pending_call(claimed)))
     running = builder.store.state
-    restarted = Store.attach(builder.store._connection, builder.genesis).state
+    restarted = Store.attach(builder.store.database.connection, builder.genesis).state
     assert restarted.open.keys() == running.open.keys()
     for name in names_of(FieldKind.OPEN_PROPOSALS):
         assert getattr(running, name), f"extend this test so that it fills State.{name}"

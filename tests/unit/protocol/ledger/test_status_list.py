@@ -16,8 +16,8 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
 from replication.errors import VerificationError
 from replication.node.errors import StoreDamagedError
-from replication.node.storage import database
 from replication.node.storage.scrubber import scrub
+from replication.node.storage.store import Store
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.devices import MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.protocol.schema.status_list import (
@@ -116,15 +116,15 @@ def test_status_list_root_matches_specification_in_any_insertion_order() -> None
     ],
 )
 def test_store_detects_damaged_status_list_table(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database, "SNAPSHOT_BLOCKS", 3)
+    monkeypatch.setattr("replication.node.storage.store.SNAPSHOT_BLOCKS", 3)
     builder = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):
         builder.decide(*decision.split())
-    connection = builder.store._connection
-    assert database.Store.attach(connection, builder.genesis).state.status_list.root == builder.store.head()[0].state
+    connection = builder.store.database.connection
+    assert Store.attach(connection, builder.genesis).state.status_list.root == builder.store.chain.head()[0].state
     connection.execute(damage)
     with pytest.raises(StoreDamagedError, match="stored status list"):
-        database.Store.attach(connection, builder.genesis)
+        Store.attach(connection, builder.genesis)
     with pytest.raises(StoreDamagedError, match="stored status list"):
         list(scrub(builder.store))  # A running node detects the damage this way.
 

@@ -31,16 +31,19 @@ from replication._util.limits import DAY_MS
 from replication.consensus.approval import ApprovalRules
 from replication.enforcer.permits.redemption import check_permit
 from replication.errors import VerificationError
-from replication.node.storage.database import Store
 from replication.node.storage.state_transfer import state_lines
+from replication.node.storage.store import Store
 from replication.protocol.errors import CommandError
-from replication.protocol.ledger import admission, execution, quotas, totals, validate
+from replication.protocol.ledger import admission, execution, quotas, validate
 from replication.protocol.ledger.results import TAKES_EFFECT
+from replication.protocol.ledger.tool_calls import totals
 from replication.protocol.schema.epochs import RepairClock, Replace, UpdateRules
-from replication.protocol.schema.permits import Permit, VerdictValue
-from replication.protocol.schema.records import Charge, ChargedCall, Signed
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.commands import ChargedCall
+from replication.protocol.schema.tool_calls.permits import Permit, VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.permits import RootProof, verify_permit
+from replication.protocol.verify.tool_calls.permits import RootProof, verify_permit
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -76,7 +79,7 @@ def approve(builder: LedgerBuilder, *permits: Permit) -> list[str]:
 def require_verifier_refuses(builder: LedgerBuilder, permit: Permit, monkeypatch: pytest.MonkeyPatch) -> None:
     """Check that the verifier detects a ledger that charges a call which it must refuse."""
     verify_export(builder.export(), builder.genesis)
-    monkeypatch.setattr(validate, "_check_charge", lambda *_: TAKES_EFFECT)
+    monkeypatch.setattr(validate, "check_charge", lambda *_: TAKES_EFFECT)
     assert submit(builder, permit) == ""
     with pytest.raises(VerificationError):
         verify_export(builder.export(), builder.genesis)
@@ -429,7 +432,10 @@ def test_totals_and_recent_requests_survive_a_checkpoint_a_transfer_and_a_restar
     submit(builder, permit)
     archive_all(builder)
     state = builder.store.state
-    for store in catch_up(installed(builder), builder), Store.attach(builder.store._connection, builder.genesis):
+    for store in (
+        catch_up(installed(builder), builder),
+        Store.attach(builder.store.database.connection, builder.genesis),
+    ):
         copy = catch_up(store, builder).state
         assert (copy.buckets, copy.bucket_counts, copy.charged_calls) == (
             state.buckets,
@@ -448,7 +454,7 @@ def test_archive_leaves_nothing_of_limited_calls_but_their_total() -> None:
         builder.block(after_ms=LIFE_MS + 1)
         archive_all(builder)
         assert used(builder) == calls
-        state = sum(map(len, state_lines(builder.store, builder.store.base.height)))
+        state = sum(map(len, state_lines(builder.store, builder.store.chain.base.height)))
         return state, quotas.fill(builder.store.state, "m1", quotas.Part.SHARE)[0]
 
     assert kept(100) == pytest.approx(kept(10), abs=90)

@@ -19,9 +19,17 @@ from replication.protocol.ledger.admission import read_command
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.messages import CommandOffer, Message
-from replication.protocol.schema import epochs, records
-from replication.protocol.schema.permits import PermitVerdict, SignedVerdicts, VerdictValue, carry
-from replication.protocol.schema.records import NO_EVIDENCE, Proposal, SignedBallot, SignedBatch, Vote
+from replication.protocol.schema import epochs
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import NewView, Prepare
+from replication.protocol.schema.commands import Close, Receipt, Rejoin, Relay, Revoke
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import Signed
+from replication.protocol.schema.tool_calls.charges import Charge
+from replication.protocol.schema.tool_calls.commands import ChargeRequest, VerdictRoot
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, SignedVerdicts, VerdictValue, carry
 from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -90,7 +98,7 @@ def test_obsolete_ballot_does_not_hide_censorship() -> None:
     world.pass_ms(300)
     (digest,) = world.core(0).application.state.open
     report_overdue(world, "m1", ballot(world, "m1", Vote(digest, "approve"), Vote("ab" * 32, "approve")), 2, 3)
-    close = records.Close(world.genesis.cluster, 0, digest)
+    close = Close(world.genesis.cluster, 0, digest)
     world.host(0).put(lambda core, now_ms: core.submit_record(lambda *_: None, lambda _: close, now_ms))
     world.propose(1)
     world.until(lambda: not world.waiting, 4_000)
@@ -207,32 +215,32 @@ def every_command(world: SmallWorld) -> list[Any]:
     cluster = world.genesis.cluster
     now_ms = world.host(0).local_ms()
     store = world.host(0).store
-    approved, pending = (store.proposal_of(row.entry).digest for row in store.rows(0, 2))
+    approved, pending = (store.chain.proposal_of(row.entry).digest for row in store.proposals.rows(0, 2))
     subject = "ab" * 32, "host", "agent", "pay", now_ms
-    verdict = PermitVerdict(1, *subject, VerdictValue.LIMITED, charges=(records.Charge("ab" * 16, 1000, "1", "1"),))
+    verdict = PermitVerdict(1, *subject, VerdictValue.LIMITED, charges=(Charge("ab" * 16, 1000, "1", "1"),))
     verdicts: Any = {
         voter: carry(SignedVerdicts.by(world.keys[voter], cluster, (verdict,)).proof(0))
         for voter in world.genesis.epoch.ids
     }
     unsigned = (
-        records.ChargeRequest(cluster, 0, *subject, verdicts),
-        records.Close(cluster, 0, pending),
-        records.Revoke(cluster, 0, "prop-0001"),
-        records.Receipt(cluster, 0, approved, "failed", "", now_ms),
-        records.Relay(cluster, 0, Phone(cluster, "anna", key=FastKey).approval(pending)),
-        records.VerdictRoot(cluster, 0, 0, 1, "ab" * 32),
-        records.Rejoin(cluster, 0, "ab" * 32),
-        records.NewView(cluster, 0, 3, "ab" * 32),
+        ChargeRequest(cluster, 0, *subject, verdicts),
+        Close(cluster, 0, pending),
+        Revoke(cluster, 0, "prop-0001"),
+        Receipt(cluster, 0, approved, "failed", "", now_ms),
+        Relay(cluster, 0, Phone(cluster, "anna", key=FastKey).approval(pending)),
+        VerdictRoot(cluster, 0, 0, 1, "ab" * 32),
+        Rejoin(cluster, 0, "ab" * 32),
+        NewView(cluster, 0, 3, "ab" * 32),
     )
-    conflicting = (records.Signed.by("m3", key, records.Prepare(cluster, 0, 0, 1, digit * 64)) for digit in "ab")
+    conflicting = (Signed.by("m3", key, Prepare(cluster, 0, 0, 1, digit * 64)) for digit in "ab")
     offers = batch(world, "r"), ballot(world, "m3", Vote(pending, "approve"))
     bodies = [read_command(bytes(offer.command)).body for offer in offers]
     assert {type(record) for record in unsigned} == set(get_args(get_args(get_args(Body)[2])[0]))
     assert len(get_args(Body)) == len(bodies) + 2
     return [
         *bodies,
-        records.Equivocation("m3", *conflicting),
-        *(records.Signed.by("m3", key, record) for record in unsigned),
+        Equivocation("m3", *conflicting),
+        *(Signed.by("m3", key, record) for record in unsigned),
     ]
 
 

@@ -15,7 +15,8 @@ from replication.node.core.state_machine import LATE_FLUSH_MS
 from replication.protocol.errors import ProofError
 from replication.protocol.ordering.freshness import Freshness
 from replication.protocol.ordering.messages import read_message
-from replication.protocol.schema.records import Commit, HeadAttestation, QuorumCertificate, Signed
+from replication.protocol.schema.blocks import Commit, HeadAttestation
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.status_list import Approver, StatusList
 from replication.protocol.schema.voting_rules import ClusterRules
 
@@ -90,7 +91,7 @@ class Collector:
     def __init__(self) -> None:
         self.builder = builder = LedgerBuilder()
         builder.decide()
-        self.head = builder.store.head()[0]
+        self.head = builder.store.chain.head()[0]
         self.freshness = Freshness("m1", builder.keys["m1"], builder.genesis.cluster, builder.epoch)
 
     def statement(self, voter: str, time_ms: int) -> Signed[HeadAttestation]:

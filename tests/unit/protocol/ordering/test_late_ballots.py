@@ -7,10 +7,12 @@ from tests.support.node.small_world import SmallWorld
 from tests.support.protocol.late_votes import late, late_ledger, settle, without_version_gate
 
 from replication._util.codec import encode
-from replication.protocol.ledger.execution import select
+from replication.protocol.ledger.selection import select
 from replication.protocol.ordering.application import Body
 from replication.protocol.ordering.equivocation import DoubleVoteDetector
-from replication.protocol.schema.records import Equivocation, SignedBallot, Vote
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.proposals import Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

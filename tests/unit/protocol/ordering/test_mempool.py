@@ -9,10 +9,12 @@ from replication._util.codec import encode
 from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.ordering.application import Command
-from replication.protocol.ordering.block_builder import fit_into_block
+from replication.protocol.ordering.coordinator import fit_into_block
 from replication.protocol.ordering.limits import MAX_BLOCK_BYTES, MAX_DEFERRED_PER_VOTER, MAX_PENDING_PER_VOTER
 from replication.protocol.ordering.mempool import Mempool
-from replication.protocol.schema.records import Equivocation, Prepare, Vote
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.blocks import Prepare
+from replication.protocol.schema.proposals import Vote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

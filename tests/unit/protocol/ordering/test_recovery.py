@@ -8,8 +8,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication.protocol.ordering.limits import MAX_RESPONDERS
 from replication.protocol.ordering.recovery import RestartRecovery
 from replication.protocol.ordering.safety_rules import SafetyRules, SafetyState
+from replication.protocol.schema.blocks import Prepare, Suspect
 from replication.protocol.schema.epochs import Add
-from replication.protocol.schema.records import Prepare, Suspect
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

@@ -23,7 +23,7 @@ from replication._util.errors import MalformedError
 from replication.errors import InvariantError, PeerError
 from replication.protocol.errors import BlockRefusedError, ProofError
 from replication.protocol.ledger.validate import MAX_PROPOSAL_AHEAD_MS
-from replication.protocol.ordering.block_builder import fit_into_block
+from replication.protocol.ordering.coordinator import fit_into_block
 from replication.protocol.ordering.limits import LARGEST_MESSAGE_BYTES
 from replication.protocol.ordering.messages import (
     UNSIGNED_BYTES,
@@ -42,29 +42,14 @@ from replication.protocol.ordering.messages import (
 )
 from replication.protocol.ordering.replica import Replica, Restored
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.audit_chain import CommittedBallot
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+from replication.protocol.schema.blocks import Block, Commit, Header, Lock, NewView, Prepare, Propose, Suspect, Timeout
+from replication.protocol.schema.commands import Close, Rejoin
 from replication.protocol.schema.epochs import Remove
-from replication.protocol.schema.records import (
-    NO_EVIDENCE,
-    Block,
-    Close,
-    Commit,
-    CommittedBallot,
-    Header,
-    Inline,
-    Lock,
-    NewView,
-    Prepare,
-    Proposal,
-    Propose,
-    QuorumCertificate,
-    Rejoin,
-    Signed,
-    SignedBallot,
-    SignedBatch,
-    Suspect,
-    Timeout,
-    Vote,
-)
+from replication.protocol.schema.evidence import NO_EVIDENCE, Inline
+from replication.protocol.schema.proposals import Proposal, Vote
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -833,7 +818,7 @@ def test_coordinator_omits_duplicate_commands_from_block(world: SmallWorld) -> N
     for who in (OTHER, "m3"):
         world.host(0).receive(who, CommandOffer(Raw(encode(forger.batch(who, "same")))))
     world.pass_ms(100)
-    assert bytes(world.host(1).store.block(height + 1)[0].text).count(b"signedbatch") == 1
+    assert bytes(world.host(1).store.chain.block(height + 1)[0].text).count(b"signedbatch") == 1
 
 
 @pytest.mark.slow
@@ -876,8 +861,8 @@ def test_double_vote_on_unknown_proposal_is_detected(world: SmallWorld, index: i
 
 def test_double_vote_after_tally_is_detected(world: SmallWorld) -> None:
     world.until(lambda: world.host(1).store.counts.decisions.total() == 1)
-    ((_, entry),) = world.host(1).store.entries(0, 1, "vote")
-    ballot = world.host(1).store.data(entry.sequence, CommittedBallot).ballot
+    ((_, entry),) = world.host(1).store.chain.entries(0, 1, "vote")
+    ballot = world.host(1).store.chain.data(entry.sequence, CommittedBallot).ballot
     votes = (replace(ballot.votes[0], reason="or not"),)
     second = SignedBallot.by(ballot.signer, world.keys[ballot.signer], world.genesis.cluster, 0, votes)
     world.host(1).receive("m3", CommandOffer(Raw(encode(second))))

@@ -8,7 +8,8 @@ from acp_harness.simulation.signatures import FastKey
 from replication.errors import InvariantError
 from replication.protocol.ordering.messages import TimeoutCertificate
 from replication.protocol.ordering.safety_rules import SafetyRules, SafetyState
-from replication.protocol.schema.records import Prepare, QuorumCertificate, Signed, Timeout
+from replication.protocol.schema.blocks import Prepare, Timeout
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 CLUSTER = "cd" * 32
 BLOCK = "ab" * 32

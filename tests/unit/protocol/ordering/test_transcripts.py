@@ -31,7 +31,9 @@ from replication.protocol.ordering.messages import (
     TimeoutMessage,
     sender_statement,
 )
-from replication.protocol.schema.records import Equivocation, QuorumCertificate, Signed, Timeout
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.blocks import Timeout
+from replication.protocol.schema.signatures import QuorumCertificate, Signed
 
 DIRECTORY = Path(__file__).with_name("transcripts")
 LEGEND = """\

@@ -11,8 +11,8 @@ from tests.support.enforcer.permits import request_for
 
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.errors import MalformedError
-from replication.protocol.schema.call_details import MAX_LOGGED_BYTES, conversation_id, shorten_arguments
-from replication.protocol.schema.permits import read_object, read_request
+from replication.protocol.schema.tool_calls.call_details import MAX_LOGGED_BYTES, conversation_id, shorten_arguments
+from replication.protocol.schema.tool_calls.permits import read_object, read_request
 
 TOKEN = "ghp_" + "a1B2" * 9
 TEXTS = st.builds(str.__mul__, st.text('a"\0é😀', max_size=3), st.sampled_from([1, 11, 900]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replication.protocol.schema.recordings import Recorded, RecordingDecoder
+from replication.protocol.schema.tool_calls.recordings import Recorded, RecordingDecoder
 
 
 @pytest.mark.parametrize("positions", [(), (0, 0)])

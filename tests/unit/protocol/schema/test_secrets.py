@@ -22,17 +22,9 @@ from agent_consensus.values import encode_arguments
 from replication._util.errors import MalformedError
 from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
-from replication.node.core.verdict_memory import is_repeatable
-from replication.node.permits.core.permit_evaluator import PermitEvaluator
-from replication.policy.evaluation import Answer, Evaluation
-from replication.protocol.schema.permits import (
-    Permit,
-    PermitRequest,
-    VerdictValue,
-    approved_arguments,
-    mask_request,
-    read_request,
-)
+from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
+from replication.node.core.tool_calls.verdict_memory import is_repeatable
+from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.secrets import (
     KINDS,
     find_secrets,
@@ -41,6 +33,14 @@ from replication.protocol.schema.secrets import (
     mask_text,
     unmask_json,
     with_stand_ins,
+)
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    PermitRequest,
+    VerdictValue,
+    approved_arguments,
+    mask_request,
+    read_request,
 )
 
 CLUSTER = "0" * 64

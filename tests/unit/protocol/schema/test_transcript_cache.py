@@ -5,15 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.json import Decoder, Encoder
 
-from agent_consensus.formats.transcripts import (
-    MAX_TRANSCRIPT_BYTES,
-    EntryKind,
-    Transcript,
-    TranscriptEntry,
-)
+from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES, EntryKind, Transcript, TranscriptEntry
 from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
-from replication.protocol.schema import transcript_cache
-from replication.protocol.schema.transcript_cache import IDLE_SECONDS, TranscriptCache, TranscriptQuotaError
+from replication.protocol.schema.tool_calls import transcript_cache
+from replication.protocol.schema.tool_calls.transcript_cache import IDLE_SECONDS, TranscriptCache, TranscriptQuotaError
 
 
 def result(text: str) -> TranscriptEntry:

@@ -16,8 +16,9 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.crypto.merkle import merkle_root
+from replication.protocol.schema.blocks import Commit
 from replication.protocol.schema.epochs import Add, Remove
-from replication.protocol.schema.records import Commit, Tally
+from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.verify import EpochChain, verify_certificate, verify_export
 

@@ -21,7 +21,8 @@ from acp_harness.simulation.signatures import FastKey
 from replication.errors import VerificationError
 from replication.protocol.ledger import admission, quotas
 from replication.protocol.ledger.state import LatePoll, State
-from replication.protocol.schema.records import Proposal, SignedBallot, Vote
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

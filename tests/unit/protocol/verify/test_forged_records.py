@@ -17,7 +17,9 @@ from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication.errors import VerificationError
 from replication.protocol.ledger import admission
-from replication.protocol.schema.records import CommittedBallot, Entry, Equivocation, Header, Tally
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry, Equivocation
+from replication.protocol.schema.blocks import Header
+from replication.protocol.schema.tally import Tally
 from replication.verify import verify_export
 
 LINKS = ("sequence", "prev_hash", "timestamp")

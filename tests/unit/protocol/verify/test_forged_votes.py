@@ -11,7 +11,9 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from replication._util.codec import encode
 from replication.errors import VerificationError
 from replication.protocol.errors import CommandError
-from replication.protocol.schema.records import Signed, SignedBallot, Vote
+from replication.protocol.schema.ballots import SignedBallot
+from replication.protocol.schema.proposals import Vote
+from replication.protocol.schema.signatures import Signed
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -12,7 +12,8 @@ from replication.node.errors import StoreDamagedError
 from replication.node.storage.scrubber import scrub
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.apply import replay_block
-from replication.protocol.schema.records import Entry, Header
+from replication.protocol.schema.audit_chain import Entry
+from replication.protocol.schema.blocks import Header
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.verify import verify_export
 
@@ -32,10 +33,10 @@ def builder() -> LedgerBuilder:
 
 def with_broken_entry(builder: LedgerBuilder, height: int, index: int) -> tuple[Header, list[Entry]]:
     """Return a block in which one entry follows another hash, with a header that matches the changed entries."""
-    entries = builder.store.entries_of(height)
+    entries = builder.store.chain.entries_of(height)
     entries[index] = replace(entries[index], prev_hash=OTHER_HASH)
     root = merkle_root([bytes.fromhex(entry.hash) for entry in entries]).hex()
-    return replace(builder.store.block(height)[0].header, entries=root), entries
+    return replace(builder.store.chain.block(height)[0].header, entries=root), entries
 
 
 def export_with(builder: LedgerBuilder, header: Header, entries: list[Entry]) -> list[bytes]:
@@ -52,7 +53,7 @@ def test_verify_export_with_an_entry_that_follows_another_hash_fails(builder: Le
 
 
 def test_verify_export_with_a_block_that_follows_another_hash_fails(builder: LedgerBuilder) -> None:
-    header, entries = builder.store.head()[0], builder.store.entries_of(2)
+    header, entries = builder.store.chain.head()[0], builder.store.chain.entries_of(2)
     assert verify_export(export_with(builder, header, entries), builder.genesis).height == 2
     with pytest.raises(VerificationError):
         verify_export(export_with(builder, replace(header, parent=OTHER_HASH), entries), builder.genesis)
@@ -61,16 +62,19 @@ def test_verify_export_with_a_block_that_follows_another_hash_fails(builder: Led
 @pytest.mark.parametrize("index", [0, 1], ids=["between blocks", "within a block"])
 def test_replay_of_an_entry_that_follows_another_hash_fails(builder: LedgerBuilder, index: int) -> None:
     genesis_state = LedgerBuilder().store.state
-    assert replay_block(genesis_state, builder.store.block(1)[0].header, builder.store.entries_of(1)).height == 1
+    assert (
+        replay_block(genesis_state, builder.store.chain.block(1)[0].header, builder.store.chain.entries_of(1)).height
+        == 1
+    )
     with pytest.raises(ValueError, match="does not follow"):
         replay_block(genesis_state, *with_broken_entry(builder, 1, index))
 
 
 def test_scrubber_with_a_block_that_follows_another_hash_reports_damage(builder: LedgerBuilder) -> None:
     assert list(scrub(builder.store)) == [1, 2]
-    block = builder.store.block(2)[0]
+    block = builder.store.chain.block(2)[0]
     header = replace(block.header, parent=OTHER_HASH)
     forged = encode(replace(block, header=header)), encode(certify(header, builder.epoch, builder.keys))
-    builder.store.query("UPDATE blocks SET block = ?, certificate = ? WHERE height = 2", *forged)
+    builder.store.database.query("UPDATE blocks SET block = ?, certificate = ? WHERE height = 2", *forged)
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))

@@ -12,10 +12,10 @@ from replication.errors import VerificationError
 from replication.node.storage.proofs import epoch_proofs
 from replication.protocol.ledger import admission
 from replication.protocol.schema.epochs import Remove
-from replication.protocol.schema.records import Disclosure
+from replication.protocol.schema.evidence import Disclosure
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.epochs import EpochProof, epoch_after_entry
-from replication.protocol.verify.permits import LogExcerpt, PermitAudit, RootProof, verify_audit
+from replication.protocol.verify.tool_calls.permits import LogExcerpt, PermitAudit, RootProof, verify_audit
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

@@ -28,7 +28,7 @@ from replication.node.storage.state_transfer import Installer, state_lines
 from replication.protocol.errors import GenesisError, UpgradeNeededError
 from replication.protocol.schema.epochs import Remove, UpdateRules
 from replication.protocol.schema.genesis import parse_genesis
-from replication.protocol.verify.permits import PermitAudit, check_recent_decision
+from replication.protocol.verify.tool_calls.permits import PermitAudit, check_recent_decision
 from replication.ui.console import verifier_main
 from replication.verify import EpochChain, verify_certificate, verify_export
 
@@ -73,7 +73,7 @@ def export_from_checkpoint(builder: LedgerBuilder, edit: Callable[[bytes], bytes
 
 def state_transfer(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
     archive_all(builder)
-    installed(builder, joined(list(state_lines(builder.store, builder.store.base.height)), edit))
+    installed(builder, joined(list(state_lines(builder.store, builder.store.chain.base.height)), edit))
 
 
 def certificate(builder: LedgerBuilder, edit: Callable[[bytes], bytes], _directory: Path) -> None:
@@ -160,7 +160,7 @@ def test_activation_that_retired_keys_have_signed_is_invalid_for_a_verifier_that
         verify_export(forged.export(), forged.genesis, known)
     store = new_store(forged)
     with pytest.raises(VerificationError):  # Otherwise a faulty peer could stop a node that catches up.
-        Installer(store, known, store.head()[0]).add(state_lines(forged.store, forged.store.base.height))
+        Installer(store, known, store.chain.head()[0]).add(state_lines(forged.store, forged.store.chain.base.height))
 
 
 def test_activation_that_a_retired_key_has_signed_before_the_known_end_of_its_epoch_is_invalid() -> None:

@@ -11,11 +11,12 @@ from tests.support.protocol.ledger_builder import START_MS
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.results import AgentStatus
-from replication.api.messages import MAX_REASON_LENGTH, SeenAgent, SeenAgents
+from replication.api.messages.agents import MAX_REASON_LENGTH
+from replication.api.messages.tool_calls.verdicts import SeenAgent, SeenAgents
 from replication.errors import UnavailableError, UsageError
-from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.rpc.agent_service import MAX_LISTED_HOLDS
-from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.agents import MAX_UNFOLDED, STATUSES, Agent, AgentFilter, get_agent
 from replication.ui.text.agents import command, hold_reason, release_commands, with_depths
 
@@ -165,14 +166,14 @@ def test_list_with_many_proposed_holds_keeps_the_hold_in_force(voters: InProcess
     ],
 )
 def test_hold_reason_comes_from_the_evidence(voters: InProcessVoters, evidence: object, expected: str) -> None:
-    voters.hold("quarantine", "a", evidence=evidence, by="m2", request_id=f"{REQUEST_PREFIX}1")
+    voters.hold("quarantine", "a", evidence=evidence, by="m2", request_id=f"{AUTOMATIC_PREFIX}1")
     (hold,) = voters.page().agents[0].holds
     assert (hold_reason(hold), hold.proposer, hold.is_automatic) == (expected, "m2", True)
     assert hold.since_ms == voters.ledger.store.state.time_ms
 
 
 def test_hold_requested_by_a_client_is_never_automatic(voters: InProcessVoters) -> None:
-    voters.hold("quarantine", "a", request_id=f"{REQUEST_PREFIX}1", requested_by="mallory")
+    voters.hold("quarantine", "a", request_id=f"{AUTOMATIC_PREFIX}1", requested_by="mallory")
     assert not voters.page().agents[0].holds[0].is_automatic
 
 

@@ -16,12 +16,21 @@ from tests.support.node.verdict_logs import Fault, LoggedVoters, hang, refuse
 
 from replication._util.codec import decode
 from replication._util.times import parse_time
-from replication.api import messages
+from replication.api.messages.tool_calls.verdicts import (
+    CallReview,
+    FindCallsRequest,
+    FoundCalls,
+    ListVerdictsRequest,
+    LoggedVerdict,
+    VerdictHistogram,
+    VerdictPage,
+)
+from replication.consensus.model import Decision
 from replication.errors import UnavailableError, UsageError
-from replication.node.permits.verdicts import verdict_keeper
+from replication.node.tool_calls.verdicts import verdict_keeper
 from replication.protocol.schema.epochs import Add, Replace
-from replication.protocol.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
-from replication.protocol.schema.records import VerdictCode
+from replication.protocol.schema.tool_calls.commands import VerdictCode
+from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.ui.activity import calls, reader
 from replication.ui.activity import stream as decision_log
 from replication.ui.activity import voters as panels
@@ -86,16 +95,16 @@ def inventing(voters: LoggedVoters, ahead_ms: int) -> Fault:
     """Return a voter that has an endless log of invented calls, and claims to have passed every real call."""
 
     async def invent(request: Any, response: Any) -> Any:
-        if isinstance(request, messages.FindCallsRequest):
+        if isinstance(request, FindCallsRequest):
             real = (decode(item.verdict, PermitVerdict) for item in response.verdicts)
             passed = (replace(verdict, number=1 if ahead_ms < 0 else 2**52).line for verdict in real)
-            return messages.FoundCalls(tuple(messages.LoggedVerdict(line, voters.now_ms + ahead_ms) for line in passed))
+            return FoundCalls(tuple(LoggedVerdict(line, voters.now_ms + ahead_ms) for line in passed))
         time_ms = voters.now_ms + ahead_ms
         invented = (
             PermitVerdict.to(request_for("ab" * 32, time_ms), 5, VerdictValue.DENY, "")
             for _ in range(request.page_size)
         )
-        return messages.VerdictPage(tuple(messages.LoggedVerdict(item.line, time_ms) for item in invented), 5, True, 0)
+        return VerdictPage(tuple(LoggedVerdict(item.line, time_ms) for item in invented), 5, True, 0)
 
     return invent
 
@@ -187,10 +196,10 @@ def test_list_and_stream_with_endless_invented_calls_show_every_real_call(voters
 
 def test_list_calls_with_voter_that_replays_real_calls_is_not_crowded_out(voters: LoggedVoters) -> None:
     made = [voters.call() for _ in range(20)]
-    pages = list[messages.VerdictPage]()
+    pages = list[VerdictPage]()
 
     async def replay(_request: Any, response: Any) -> Any:
-        if isinstance(response, messages.VerdictPage):
+        if isinstance(response, VerdictPage):
             pages.append(response)
             return pages[0]
         return response
@@ -203,8 +212,8 @@ def test_list_calls_with_one_voter_that_claims_a_decision_keeps_the_call_pending
     request = voters.review(voters.call("rrrr"), "pending")
 
     async def approve(_request: Any, response: Any) -> Any:
-        claim = messages.CallReview(request, "prop-0001", messages.Decision.APPROVED)
-        return replace(response, reviews=(claim,)) if isinstance(response, messages.FoundCalls) else response
+        claim = CallReview(request, "prop-0001", Decision.APPROVED)
+        return replace(response, reviews=(claim,)) if isinstance(response, FoundCalls) else response
 
     voters.faults["m1"] = approve
     assert [(call.outcome, call.proposal_id) for call in page(voters).calls] == [("review", "prop-0001")]
@@ -247,7 +256,7 @@ def test_follow_calls_with_late_verdicts_holds_the_call_back_and_keeps_the_order
     later = voters.call()
 
     async def log_late(request: Any, response: Any) -> Any:
-        if isinstance(request, messages.ListVerdictsRequest) and voters.requests["m4"] == 5:
+        if isinstance(request, ListVerdictsRequest) and voters.requests["m4"] == 5:
             voters.log(slow, "---d")
         return response
 
@@ -268,7 +277,7 @@ def test_follow_calls_with_largest_verdict_number_keeps_a_valid_cursor(voters: L
 
     async def renumber(_request: Any, response: Any) -> Any:
         verdicts = (replace(decode(item.verdict, PermitVerdict), number=2**53 - 1) for item in response.verdicts)
-        return replace(response, verdicts=tuple(messages.LoggedVerdict(item.line, 1) for item in verdicts))
+        return replace(response, verdicts=tuple(LoggedVerdict(item.line, 1) for item in verdicts))
 
     voters.faults["m1"] = renumber
     assert confirmed(followed(voters, cursor=followed(voters)[0][1])) == made[1:]
@@ -479,7 +488,7 @@ def test_count_calls_with_false_counts_and_missed_calls_returns_the_true_counts(
     voters.call("rrrr")
 
     async def miscount(_request: Any, _response: Any) -> Any:
-        return messages.VerdictHistogram((claim,) * 2, (claim,) * 2, (claim,) * 2)
+        return VerdictHistogram((claim,) * 2, (claim,) * 2, (claim,) * 2)
 
     voters.faults["m1"] = miscount
     counts = run(count_calls(voters.client, since_ms, voters.now_ms, 60))

@@ -15,11 +15,11 @@ from tests.support.node.verdict_logs import RETENTION_MS, Fault, LoggedVoters, r
 
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode
-from replication.api.messages import VerdictPage
+from replication.api.messages.tool_calls.verdicts import VerdictPage
 from replication.errors import UsageError
-from replication.protocol.schema.call_details import CallDetails
-from replication.protocol.schema.permits import PermitVerdict, VerdictValue
-from replication.protocol.schema.records import Explanation
+from replication.protocol.schema.tool_calls.call_details import CallDetails
+from replication.protocol.schema.tool_calls.explanations import Explanation
+from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 from replication.ui.activity import history
 from replication.ui.activity.calls import CallFilter, CallPage, latest_calls
 from replication.ui.activity.history import ValueHistory, value_history

@@ -17,9 +17,9 @@ from replication.policy.checks.origin.conversation import Conversation, Distrust
 from replication.policy.checks.origin.declarations import chosen_values
 from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.checks.origin.passages import Search, Source, search_value, tool_name
-from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.records import Cause
 from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.tool_calls.call_details import shorten
+from replication.protocol.schema.tool_calls.explanations import Cause
 
 MAX_CAUSES: Final = 4
 """The number of calls through which one value is followed."""

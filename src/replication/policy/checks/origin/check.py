@@ -29,8 +29,8 @@ from replication.policy.checks.origin.declarations import Place, chosen_values
 from replication.policy.checks.origin.links import find_links, is_address
 from replication.policy.checks.origin.passages import MESSAGE_NAMES, Search, Source, search_sources
 from replication.policy.checks.origin.values import Kind, Value, digests_of, is_out_of_range, values_in
-from replication.protocol.schema.grants import grantable_value
-from replication.protocol.schema.records import Cause
+from replication.protocol.schema.tool_calls.explanations import Cause
+from replication.protocol.schema.tool_calls.grants import grantable_value
 
 ORIGIN: Final = "origin"
 """The name of the check."""

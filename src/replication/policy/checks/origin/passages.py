@@ -17,9 +17,9 @@ from replication._util.codec import encode
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.explanations import MAX_TEXT_BYTES, MAX_USER_MESSAGE_BYTES
-from replication.protocol.schema.call_details import shorten
-from replication.protocol.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, Passage, PassagePart
 from replication.protocol.schema.secrets import mask_text, secrets_within
+from replication.protocol.schema.tool_calls.call_details import shorten
+from replication.protocol.schema.tool_calls.explanations import ELLIPSIS, MAX_EXPLANATION_BYTES, Passage, PassagePart
 
 MAX_PASSAGES: Final = 4
 MAX_PASSAGES_BYTES: Final = MAX_EXPLANATION_BYTES // 2

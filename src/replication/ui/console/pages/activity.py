@@ -20,7 +20,7 @@ from agent_consensus.formats.names import encode_name
 from replication._util.grouping import group_by_key
 from replication._util.times import host_time_ms, parse_time
 from replication.errors import ReplicationError, UsageError
-from replication.protocol.schema.permits import VerdictValue
+from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.activity.calls import CallFilter, CallHistogram, LoggedCall, count_calls, list_calls
 from replication.ui.console import views

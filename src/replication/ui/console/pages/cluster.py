@@ -14,15 +14,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication.api import messages
+from replication.admin.doctor import policy_status as policies
+from replication.admin.doctor.health import assess
+from replication.api.messages.cluster import ListVotersRequest, Membership
+from replication.api.messages.voting import Agreement, GetAgreementRequest
 from replication.errors import ReplicationError
 from replication.ui.activity.calls import CallFilter, list_calls
 from replication.ui.activity.voters import VoterPanel
 from replication.ui.console.charts import AgreementMatrix, agreement_matrix, matrix_of_cases
 from replication.ui.console.checkup import Checkup
 from replication.ui.console.context import Console
-from replication.ui.console.health import assess
-from replication.ui.text import policies
 
 RECENT_CALLS: Final = 200
 """The number of recent calls on which the voters' verdicts are compared."""
@@ -87,7 +88,7 @@ class _ClusterPage:
 
     async def _read_faulty(self, comparison: _NodeReadings) -> None:
         panel = VoterPanel(self._console.client)
-        memberships = await panel.ask(lambda voter: panel.call(voter, messages.ListVotersRequest()))
+        memberships = await panel.ask(lambda voter: panel.call(voter, ListVotersRequest()))
         comparison.faulty = confirmed_faulty(list(memberships.values()), panel.epochs.latest.max_faulty)
 
     async def _read_calls(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
@@ -97,7 +98,7 @@ class _ClusterPage:
         comparison.call_count = len(cases)
 
     async def _read_proposals(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
-        comparison.proposals = proposal_matrix(await self._console.ask(messages.GetAgreementRequest()), voters)
+        comparison.proposals = proposal_matrix(await self._console.ask(GetAgreementRequest()), voters)
 
 
 async def _attempt(read: Awaitable[None]) -> None:
@@ -106,7 +107,7 @@ async def _attempt(read: Awaitable[None]) -> None:
             await read
 
 
-def confirmed_faulty(memberships: Sequence[messages.Membership], max_faulty: int) -> frozenset[str] | None:
+def confirmed_faulty(memberships: Sequence[Membership], max_faulty: int) -> frozenset[str] | None:
     """Return the voters that more than f nodes report as proven faulty, or None if too few nodes responded."""
     if len(memberships) <= max_faulty:
         return None
@@ -114,7 +115,7 @@ def confirmed_faulty(memberships: Sequence[messages.Membership], max_faulty: int
     return frozenset(name for name, count in reports.items() if count > max_faulty)
 
 
-def proposal_matrix(agreement: messages.Agreement, voters: Sequence[str]) -> AgreementMatrix:
+def proposal_matrix(agreement: Agreement, voters: Sequence[str]) -> AgreementMatrix:
     """Convert a node's agreement rates to a matrix. Missing and impossible values count as not compared."""
     counts = {
         (voter, other): (round(rate * compared), compared)

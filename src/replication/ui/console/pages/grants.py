@@ -13,9 +13,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.limits import parse_proposal_id
-from replication.api.messages import ListGrantsRequest, ProposalInfo
-from replication.protocol.schema.grants import MAX_GRANT_DAYS
-from replication.protocol.schema.records import RequestGrant, RevokeGrant
+from replication.api.messages.tool_calls.grants import ListGrantsRequest
+from replication.api.messages.voting import ProposalInfo
+from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
+from replication.protocol.schema.tool_calls.grants import MAX_GRANT_DAYS
 from replication.ui.console import offers
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console

@@ -17,9 +17,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication.api.messages import ProposalInfo
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.protocol.schema.records import MAX_QUOTED_REASON
+from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
 from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console

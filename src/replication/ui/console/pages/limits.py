@@ -21,7 +21,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.grouping import group_by_key
-from replication.api.messages import LimitUsage
+from replication.api.messages.tool_calls.permits import LimitUsage
 from replication.errors import ReplicationError
 from replication.ui.console.cache import SURVEY_SECONDS
 from replication.ui.console.context import Console

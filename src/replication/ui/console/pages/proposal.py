@@ -13,9 +13,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.times import host_time_ms
-from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
+from replication.api.messages.voting import ProposalInfo, ProposalPage
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.protocol.schema.grants import Grant
+from replication.consensus.model import VoteValue
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS

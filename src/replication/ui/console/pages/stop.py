@@ -14,9 +14,11 @@ from starlette.routing import Route
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
 from replication.api.client import new_request_id
-from replication.api.messages import GetSummaryRequest, ListHoldsRequest, ProposalInfo
+from replication.api.messages.agents import ListHoldsRequest
+from replication.api.messages.voting import GetSummaryRequest, ProposalInfo
 from replication.consensus.model import ProposalAction
-from replication.protocol.schema.records import DEVICE_REQUEST_TTL_MS, STOP_PREFIX, Approval, DeviceSigned, RequestStop
+from replication.protocol.schema.approvers import DEVICE_REQUEST_TTL_MS, Approval, DeviceSigned, RequestStop
+from replication.protocol.schema.proposals import STOP_PREFIX
 from replication.ui.activity.voters import VoterPanel
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed, forward_statement

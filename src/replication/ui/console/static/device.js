@@ -1,5 +1,5 @@
 // This device's Ed25519 key. WebCrypto generates the key and signs with it, and no script can export the private key.
-// A form with `data-record` is sent with that record, completed from its fields and signed (`records.DeviceSigned`).
+// A form with `data-record` is sent with that record, completed from its fields and signed (`approvers.DeviceSigned`).
 "use strict";
 
 function withKeys(mode, ask) {
@@ -85,7 +85,7 @@ async function stopAgent(form) {
 // The fields that complete an approval.
 function chosenVote(form, button) {
   const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
-  // The mark is `records.ATTACK_MARK`.
+  // The mark is `tool_calls.commands.ATTACK_MARK`.
   if (button.value === "attack") return { value: "reject", reason: `[attack] ${reason}`.trim(), signed_ms: Date.now() };
   return { value: button.value === "grant" ? "approve" : button.value, reason, signed_ms: Date.now() };
 }

@@ -1,0 +1,97 @@
+"""The checks of `acp doctor` that compare the voters' policies. This module does no I/O.
+
+A permit needs the `allow` verdicts of a commit quorum, and f voters may allow anything. A check is therefore
+guaranteed to block a call only if a commit quorum of voters runs it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from replication._util.grouping import group_by_key
+from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
+from replication.api.messages.cluster import PolicyInfo
+from replication.policy.settings import PolicyKind
+
+_ADVICE = "Give every voter the same policy files and [policy] table, and run acp policy reload."
+
+
+def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
+    """Return a line for each distinct set of checks that the voters run."""
+    groups = _group({node: ", ".join(policy.checks) for node, policy in policies.items() if policy.checks})
+    return [f"Checks of {', '.join(nodes)}: {checks}" for checks, nodes in groups.items()]
+
+
+def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[DoctorFinding]:
+    """Warn if so few voters decide automatically that every call needs approvers, now or after up to f faults.
+
+    The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design,
+    and gets no warning.
+    """
+    automatic = sorted(node for node, policy in policies.items() if policy.kind != PolicyKind.MANUAL)
+    possible = len(automatic) + max(voters - len(policies), 0)
+    needed = min(quorum + (voters - 1) // 3, voters)
+    if automatic and possible < needed:
+        faults = possible - quorum + 1
+        cause = "one fault sends" if faults == 1 else f"{faults} faults send"
+        consequence = "every call needs approvers" if faults < 1 else f"{cause} every call to approvers"
+        names = ", ".join(automatic)
+        message = f"only {names} can decide automatically, and a permit needs {quorum} voters, so {consequence}"
+        others = ", ".join(sorted(policies.keys() - automatic))
+        advice = (
+            f"Give at least {needed} voters a policy that is not manual, and run acp policy reload. If one "
+            f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
+        )
+        yield DoctorFinding(Severity.WARNING, "cluster", message, advice, kind="few-automatic-voters")
+
+
+def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[DoctorFinding]:
+    """Report checks and limits that too few voters have, and policy files that differ.
+
+    Args:
+        policies: The policy of each voter that responded. A voter that did not respond is assumed to run every check,
+            so that an outage causes no false warning.
+        voters: The number of voters.
+        quorum: The commit quorum.
+    """
+    runners = group_by_key(
+        (check, node) for node, policy in sorted(policies.items()) for check in dict.fromkeys(policy.checks)
+    )
+    unknown = max(voters - len(policies), 0)
+    too_few = {check: ", ".join(nodes) for check, nodes in runners.items() if len(nodes) + unknown < quorum}
+    for nodes, checks in _group(too_few).items():
+        yield DoctorFinding(
+            Severity.WARNING,
+            "cluster",
+            f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
+            f"runs it: {', '.join(checks)}",
+            _ADVICE,
+            kind="few-checks",
+        )
+    holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
+    # A charge needs f + 1 verdicts, and a verdict with any other charge does not count.
+    alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
+    if len(policies) - len(alone) < quorum <= len(policies):
+        message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
+        yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED, kind="few-limits")
+    # Voter functions are meant to differ. A node of release 0.4 has no function, and reports only `digest`.
+    digests = {
+        node: policy.shared_digest or policy.digest
+        for node, policy in policies.items()
+        if policy.kind == PolicyKind.FILE
+    }
+    if len(groups := _group(digests)) > 1:
+        listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
+        yield DoctorFinding(
+            Severity.WARNING,
+            "cluster",
+            f"the voters run different policies: {listed}",
+            _ADVICE,
+            kind="different-policies",
+        )
+
+
+def _group(values: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the sorted names that have each value."""
+    return group_by_key((value, name) for name, value in sorted(values.items()))

@@ -1,0 +1,41 @@
+"""The messages that propose, revoke and list grants (`VotingService`)."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from replication._util.codec import Name, Number
+from replication._util.limits import DEFAULT_PAGE_SIZE
+from replication.api.messages.common import PageSize, Request
+from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.voting import ProposalInfo
+from replication.protocol.schema.fields import ProposalId, Salt
+from replication.protocol.schema.tool_calls.grants import Grant
+
+
+class GrantPage(Struct, frozen=True):
+    """One page of the grants in force, oldest proposal first."""
+
+    items: tuple[GrantInfo, ...]
+    next: int
+
+
+class ProposeGrantRequest(Request[ProposalInfo], frozen=True):
+    """A request to propose a grant."""
+
+    request_id: Name
+    salt: Salt
+    grant: Grant
+
+
+class RevokeGrantRequest(Request[ProposalInfo], frozen=True):
+    """A request that the receiving node's voter revoke a grant."""
+
+    proposal_id: ProposalId
+
+
+class ListGrantsRequest(Request[GrantPage], frozen=True):
+    """A request for one page of the grants in force."""
+
+    after: Number = 0
+    page_size: PageSize = DEFAULT_PAGE_SIZE

@@ -1,0 +1,169 @@
+"""Receives the transcripts that travel beside the permit requests of one stream.
+
+An enforcement point follows each request with an upload: the entries after a head that the node should already have.
+The node computes the heads itself, so a request gets only the transcript to which it commits. If the node lacks the
+beginning, it asks once for another upload. A request whose transcript is not complete by its deadline is evaluated
+without one. `enforcer.permits.uploads` is the other side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final, Generic, TypeVar
+
+from msgspec import MsgspecError, json
+
+from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES, Transcript, TranscriptEntry
+from replication.protocol.schema.tool_calls.permits import PermitRequest
+from replication.protocol.schema.tool_calls.transcript_cache import TranscriptCache, TranscriptQuotaError
+from replication.v1.permit_pb2 import TranscriptPart
+
+Key = TypeVar("Key")
+
+_UPLOAD_OVERHEAD_BYTES: Final = 1024
+
+_decode_entries: Final = json.Decoder(TranscriptEntry).decode_lines
+
+
+class UploadEnding(Enum):
+    """The way in which an upload ended. `TranscriptIntake.receive` returns it, and `settle` acts on it."""
+
+    FINISHED = auto()
+    """The upload is complete, invalid or over a quota. Another upload would not help."""
+    LACKS_BASE = auto()
+    """The upload continues a transcript that the node does not have."""
+
+
+@dataclass(slots=True)
+class _PartialTranscript:
+    """What an unfinished upload has delivered so far: its complete entries, and the beginning of the next entry."""
+
+    request: str
+    transcript: Transcript
+    pending: bytearray = field(default_factory=bytearray)
+    reserved_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _TranscriptWait(Generic[Key]):
+    """A request's wait for its transcript. `has_asked` is set once the node has asked for a second upload."""
+
+    key: Key
+    request: PermitRequest
+    deadline: asyncio.TimerHandle
+    has_asked: bool = False
+
+
+class TranscriptIntake(Generic[Key]):
+    """The unfinished uploads of one stream, and the requests that wait for them.
+
+    `PermitService` creates one intake for each stream, and closes it with the stream. The pipeline passes each uploaded
+    part to `receive`, looks up the transcript of each request with `find`, and then calls `settle` for the uploads that
+    have ended. If `find` returns nothing, the backlog calls `wait`.
+
+    Args:
+        cache: The transcripts of the stream's enforcement point.
+        on_ready: A function that receives the key of a waiting request, and its transcript or None.
+
+    Attributes:
+        missing: The digests of the requests whose transcripts the next response must ask for.
+    """
+
+    def __init__(self, cache: TranscriptCache, on_ready: Callable[[Key, Transcript | None], None]) -> None:
+        self.missing: list[str] = []
+        self._cache = cache
+        self._on_ready = on_ready
+        self._uploads: dict[str, _PartialTranscript] = {}
+        """The unfinished upload of each account."""
+        self._waits: dict[str, _TranscriptWait[Key]] = {}
+        cache.upload_cancelers[self] = self._cancel_uploads
+
+    def find(self, request: PermitRequest) -> Transcript | None:
+        """Return the transcript of a request, or None if the request has none or the node lacks it."""
+        return self._cache.get(request.account, request.transcript, time.monotonic()) if request.transcript else None
+
+    def wait(self, key: Key, request: PermitRequest, seconds: float) -> None:
+        """Call `on_ready` when the request's upload has ended, or after `seconds`."""
+        if request.digest in self._waits:  # A repeated request has no upload of its own.
+            self._on_ready(key, None)
+        else:
+            deadline = asyncio.get_running_loop().call_later(seconds, self._finish, request.digest)
+            self._waits[request.digest] = _TranscriptWait(key, request, deadline)
+
+    def cancel(self, key: Key, request: PermitRequest) -> bool:
+        """Stop a wait without calling `on_ready`, and return whether the request was waiting."""
+        if request.digest not in self._waits or self._waits[request.digest].key is not key:
+            return False
+        self._waits.pop(request.digest).deadline.cancel()
+        return True
+
+    def receive(self, part: TranscriptPart) -> UploadEnding | None:
+        """Add a part to its upload. If that ends the upload, return the value to pass to `settle`."""
+        now = time.monotonic()
+        if part.base:
+            self.abandon(part.account)
+            if (base := self._cache.get(part.account, part.base, now)) is None:
+                return UploadEnding.LACKS_BASE
+            self._uploads[part.account] = _PartialTranscript(part.request, base)
+        upload = self._uploads.get(part.account)
+        if upload is None or upload.request != part.request:
+            return None  # An earlier part ended the upload.
+        try:
+            self._append(upload, part.account, part.entries, now)
+        except (TranscriptQuotaError, MsgspecError, UnicodeError):
+            return self.abandon(part.account)
+        return self.abandon(part.account) if part.is_last else None
+
+    def abandon(self, account: str) -> UploadEnding:
+        """End an account's upload. Its complete entries stay in the cache."""
+        upload = self._uploads.pop(account, None)
+        if upload is not None and upload.reserved_bytes:
+            self._cache.release(account, upload.reserved_bytes)
+        return UploadEnding.FINISHED
+
+    def settle(self, digest: str, ending: UploadEnding) -> None:
+        """Continue the request whose upload has ended, if that request is waiting."""
+        if (wait := self._waits.get(digest)) is None:
+            return
+        if ending is UploadEnding.LACKS_BASE and not wait.has_asked:
+            wait.has_asked = True
+            self.missing.append(digest)
+        else:
+            self._finish(digest)
+
+    def close(self) -> None:
+        """Free the unfinished uploads. The caller must cancel the waits."""
+        self._cache.upload_cancelers.pop(self, None)
+        for account in list(self._uploads):
+            self.abandon(account)
+
+    def _cancel_uploads(self) -> None:
+        for account, upload in list(self._uploads.items()):
+            # Defer `settle`, because the cache calls this method while it adds another enforcement point's upload.
+            asyncio.get_running_loop().call_soon(self.settle, upload.request, self.abandon(account))
+
+    def _append(self, upload: _PartialTranscript, account: str, data: bytes, now: float) -> None:
+        if upload.transcript.weight + len(upload.pending) + len(data) > MAX_TRANSCRIPT_BYTES:
+            raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
+        size = len(data) + (0 if upload.reserved_bytes else _UPLOAD_OVERHEAD_BYTES)
+        self._cache.reserve(account, size, now)
+        upload.reserved_bytes += size
+        lines, newline, rest = data.rpartition(b"\n")
+        if not newline:
+            upload.pending += rest
+            return
+        upload.pending += lines
+        parsed_bytes = len(upload.pending) + 1
+        upload.transcript = self._cache.extend(account, upload.transcript, _decode_entries(upload.pending), now)
+        upload.pending = bytearray(rest)
+        upload.reserved_bytes -= parsed_bytes
+        self._cache.release(account, parsed_bytes)
+
+    def _finish(self, digest: str) -> None:
+        wait = self._waits.pop(digest)
+        wait.deadline.cancel()
+        self._on_ready(wait.key, self.find(wait.request))

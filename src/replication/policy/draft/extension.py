@@ -1,0 +1,56 @@
+"""Adds drafted tables to an existing policy file, without changing what its author wrote."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import InlineTable
+
+from replication._util.toml import TomlError, parse_toml
+from replication.policy.draft.policy import toml_value
+from replication.policy.errors import PolicyError
+
+
+def extend(text: str, tables: Mapping[str, str]) -> str:
+    """Return a policy file with further tables.
+
+    Args:
+        text: A valid policy file.
+        tables: The text of each drafted table, by tool. If the file has rules for that tool, they get its labels.
+
+    Raises:
+        PolicyError: The file has a form that cannot be extended without changing its meaning.
+    """
+    expected, appended = parse_toml(text), ""
+    with suppress(TOMLKitError, TomlError, ValueError):
+        document = tomlkit.parse(text.removeprefix("\ufeff"))
+        tools = document.get("tools", {})
+        for name, table in tables.items():
+            drafted = parse_toml(table)["tools"]
+            _merge(expected.setdefault("tools", {}), drafted, lambda value: value)
+            if name in tools or isinstance(tools, InlineTable):
+                _merge(tools, drafted, lambda value: tomlkit.value(toml_value(value)))
+            else:
+                # tomlkit would insert the header among top-level keys such as `tools.a.reads`, and capture the rest.
+                appended += f"\n{table}"
+        extended = document.as_string().removesuffix("\n") + "\n" + appended
+        if parse_toml(extended) == expected:
+            return extended
+    raise PolicyError(f"The policy file cannot be extended. Add the labels of {', '.join(tables)} to it yourself.")
+
+
+def _merge(table: dict[str, Any], drafted: Mapping[str, Any], convert: Callable[[Any], Any]) -> None:
+    """Add the keys that a table lacks. The author's value wins, except that both `review` rules apply."""
+    for key, value in drafted.items():
+        if key not in table:
+            table[key] = convert(value)
+        elif isinstance(value, dict):
+            _merge(table[key], value, convert)
+        elif value == "untrusted" and isinstance(table[key], list):
+            table[key].append(value)
+        elif value == "untrusted" and table[key] not in (True, value):
+            table[key] = convert([table[key], value])

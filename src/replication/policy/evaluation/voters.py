@@ -1,0 +1,61 @@
+"""A voter whose policy is evaluated, and the agent that a run or a test is about if it names none."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from replication.policy.evaluation.traces import DEFAULT_AGENT
+from replication.policy.file import loading
+from replication.policy.settings import PolicyKind, PolicySettings
+
+
+@dataclass(frozen=True)
+class EvaluatedVoter:
+    """A voter whose policy is evaluated.
+
+    Attributes:
+        description: The policy as reports name it.
+        node_dir: The directory that contains the policy's files, and that the paths check protects.
+        timeout_seconds: The longest time that the policy may take for one call.
+    """
+
+    name: str
+    description: str
+    settings: PolicySettings
+    node_dir: Path
+    timeout_seconds: float
+
+    @cached_property
+    def policy_set(self) -> loading.PolicySet:
+        """The voter's policy files. A manual policy has none.
+
+        Raises:
+            PolicyError: A file is unreadable or invalid.
+        """
+        file = self.settings.file
+        return loading.parse_policy(loading.read_policy(self.node_dir / file) if file else {})
+
+    @property
+    def behavior(self) -> Hashable:
+        """A value that is equal for voters that are certain to give the same verdicts.
+
+        Custom checks need not be deterministic.
+        """
+        if self.settings.kind != PolicyKind.FILE or self.policy_set.has_custom_checks:
+            return self.name
+        return self.policy_set.digest, self.timeout_seconds
+
+
+def default_agent(voters: Sequence[EvaluatedVoter], suite: str = "") -> str:
+    """Return the agent of a run or a test that names none.
+
+    That is the suite if a file names it as an agent, or else the first agent of the only file for tool calls.
+    """
+    lists = {file.content.agents for voter in voters for file in voter.policy_set.files} - {()}
+    if any(suite in agents for agents in lists if agents):
+        return suite
+    only = lists.pop() if len(lists) == 1 else None
+    return only[0] if only else DEFAULT_AGENT

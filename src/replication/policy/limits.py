@@ -1,0 +1,175 @@
+"""Applies the limits of one voter's policy files to its verdicts (PROTOCOL.md §17.9).
+
+The voter states what a call adds to each limit. It also reads the ledger's totals, to deny a call that does not fit or
+to warn the approvers. Safety does not depend on those totals being current, because the ledger checks them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import lru_cache
+from heapq import nlargest
+from typing import Final
+
+from replication._util.grouping import group_by_key
+from replication._util.limits import truncate_text
+from replication.api.messages.health import LedgerRefusal
+from replication.api.messages.tool_calls.permits import LimitUsage
+from replication.policy.checks.explanations import reason_for
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.labels import restricts
+from replication.policy.file.format import LIMIT
+from replication.policy.file.limits import AmountError, CallValues, Limit, LimitError, compile_limits
+from replication.policy.file.loading import PolicySet
+from replication.policy.result import Answer, Diagnostic, Evaluation
+from replication.protocol.ledger.results import Reason
+from replication.protocol.ledger.tool_calls.totals import MAX_BUCKETS, Totals
+from replication.protocol.schema.tool_calls.charges import MAX_CHARGES, Charge, format_amount
+from replication.protocol.schema.tool_calls.permits import PermitRequest
+
+MAX_LISTED_VALUES: Final = 10
+MAX_CACHED_CALLS: Final = 4096
+
+_FULL: Final = "has too many values of per to count another"
+
+
+class Limits:
+    """The limits of a voter's policy files: bounds on a count or a sum of tool calls.
+
+    `PermitPipeline` creates an instance, calls `apply` on each evaluation just before it signs, and calls `configure`
+    after a reload. `usage` and `refusals` are reports for operators. The ledger keeps the totals, so callers pass them
+    in.
+
+    Args:
+        policy_set: The policy files, or None for another kind of policy.
+
+    Raises:
+        PolicyError: An expression of a limit is invalid.
+    """
+
+    def __init__(self, policy_set: PolicySet | None) -> None:
+        self._values: dict[str, str] = {}
+        """The values of `per` that this voter has seen since it started, by digest. The ledger has only the digests."""
+        self.configure(policy_set)
+
+    def configure(self, policy_set: PolicySet | None) -> None:
+        """Switch to other policy files."""
+        self._set = policy_set or PolicySet(())
+        self.limits = [limit for file in self._set.files for limit in compile_limits(file)]
+        self._covering = lru_cache(MAX_CACHED_CALLS)(self._find_covering)
+
+    def _find_covering(self, account: str, tool: str) -> list[Limit]:
+        file = self._set.select(account)
+        return [limit for limit in self.limits if limit.file is file and restricts(limit.tools, tool)]
+
+    @property
+    def enforced(self) -> list[Limit]:
+        """The limits that are not in shadow mode."""
+        return [limit for limit in self.limits if not limit.file.content.is_shadow]
+
+    def charges(self, request: PermitRequest, totals: Totals) -> list[tuple[Limit, Charge]]:
+        """Return each limit that covers a call with the call's charge, or raise `AmountError`."""
+        covering = self._covering(request.account, request.tool)
+        if len(covering) > MAX_CHARGES:
+            raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
+        if len(self._values) >= 2 * MAX_BUCKETS:
+            self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
+        values = CallValues(request)
+        charges = []
+        for limit in covering:
+            charge, self._values[charge.per] = limit.charge(values)
+            charges.append((limit, charge))
+        return charges
+
+    def apply(
+        self, request: PermitRequest, evaluation: Evaluation, totals: Totals, *, is_charged: bool = False
+    ) -> Evaluation:
+        """Add a call's charges to the policy's evaluation, and return the new evaluation.
+
+        If the call exceeds a limit, the answer becomes deny or review, as that limit specifies.
+
+        Args:
+            request: The call.
+            evaluation: The policy's evaluation.
+            totals: The current totals.
+            is_charged: Whether the totals include this request already, because it was sent again.
+        """
+        if not self._covering(request.account, request.tool) or evaluation.answer not in (Answer.ALLOW, Answer.REVIEW):
+            return evaluation
+        try:
+            charges = self.charges(request, totals)
+        except AmountError as error:
+            failure = Diagnostic(None, str(error), summary=str(error))
+            return Evaluation(Answer.INVALID, str(error), diagnostics=(failure,) * isinstance(error, LimitError))
+        if charges and not charges[0][0].file.content.is_shadow:
+            evaluation = replace(evaluation, charges=tuple(charge for _, charge in charges))
+        excess = {index: found for index, pair in enumerate(charges) if (found := _objection(*pair, totals))}
+        if is_charged or not excess:
+            return evaluation
+        findings = [*sorted(excess.values(), key=lambda finding: not finding.deny), *evaluation.findings]
+        return replace(
+            evaluation,
+            answer=Answer.DENY if findings[0].deny else Answer.REVIEW,
+            reason=reason_for(findings),
+            findings=tuple(findings),
+            deny_cache_seconds=0,
+            excess=tuple(excess),
+        )
+
+    def usage(self, totals: Totals) -> Iterator[LimitUsage]:
+        """Yield how much of each enforced limit is used.
+
+        A limit with `per` yields one item for each of its most used values, in descending order of use.
+        """
+        by_limit = group_by_key((limit_id, (used, per)) for limit_id, per, used in _live_totals(totals))
+        for limit in self.enforced:
+            for used, per in nlargest(MAX_LISTED_VALUES, by_limit.get(limit.id, ())) or [(0, "")]:
+                yield LimitUsage(
+                    id=limit.id,
+                    name=limit.name,
+                    description=limit.description,
+                    agents=limit.agents,
+                    exceeded=limit.settings.exceeded,
+                    max=format_amount(limit.max),
+                    used=format_amount(used),
+                    left=format_amount(max(limit.max - used, 0)),
+                    per=limit.settings.per or "",
+                    value_digest=per,
+                    value=self._values.get(per, per and f"#{per[:12]}"),
+                )
+
+    def refusals(self, totals: Totals) -> Iterator[LedgerRefusal]:
+        """Yield the limits that refuse new values of `per`."""
+        for limit in self.enforced:
+            if totals.is_full(limit.id):
+                operation = truncate_text(f"calls with a new value under the limit {limit.name}")
+                yield LedgerRefusal(operation, Reason.NOT_WITHIN_LIMIT, f"the limit {_FULL}")
+
+
+def _live_totals(totals: Totals) -> Iterator[tuple[str, str, int]]:
+    """Yield the limit's ID, the digest of `per` and the amount of each total above zero."""
+    for key in totals.buckets:
+        if used := totals.used(key):
+            limit_id, _, per = key.split(" ")
+            yield limit_id, per, used
+
+
+def _objection(limit: Limit, charge: Charge, totals: Totals) -> Finding | None:
+    """Return the finding that says why a charge does not fit and when it will, or None if it fits."""
+    amount = "" if limit.sum is None else charge.amount
+    if totals.has_no_bucket_for(charge):
+        return Finding(LIMIT, f'"{limit.description}" {_FULL}', True, amount)
+    if not totals.exceeds(charge):
+        return None
+    outlook = "its amount alone is above the maximum"
+    above = totals.used(charge.key) + charge.units - charge.max_units
+    for end_ms, expiring in totals.live(charge.key):
+        above -= expiring
+        if above <= 0:
+            outlook = (
+                f"there is room for it at {datetime.fromtimestamp((end_ms + 999) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+            )
+            break
+    return Finding(LIMIT, f'the call exceeds "{limit.description}", and {outlook}', charge.exceeded == "deny", amount)

@@ -1,0 +1,82 @@
+"""The coordinator's choice of the commands for its next block (PROTOCOL.md §8)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from replication.consensus.model import VOTE_VALUES, VoteValue
+from replication.consensus.rules import Poll
+from replication.protocol.ledger.governance import poll_for
+from replication.protocol.ledger.results import TAKES_EFFECT
+from replication.protocol.ledger.state import State
+from replication.protocol.ledger.validate import check_command, check_early_vote, gets_early_votes
+from replication.protocol.ordering.application import Command, Selection
+from replication.protocol.schema.audit_chain import Equivocation
+from replication.protocol.schema.ballots import SignedBallot, SignedBatch
+
+
+def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection:
+    """Select and order pending commands for a block at `time_ms`.
+
+    The order is: equivocation proofs, commands about open proposals, new proposals, and ballots on the new proposals.
+    Voters take turns, so one voter cannot displace another, and new proposals cannot displace votes on open proposals.
+
+    Commands that would have no effect now are reported as idle and never cause a block. The selection is complete when
+    the selected votes settle every selected proposal that accepts early votes, because waiting longer gains nothing.
+    """
+    preview = state.at(time_ms)
+    void: list[Command] = []
+    idle: list[Command] = []
+    proofs: list[Command] = []
+    ready: list[Command] = []
+    batches: list[Command] = []
+    ballots_on_new: list[Command] = []
+    ballots: list[tuple[Command, SignedBallot, bool]] = []
+    polls: dict[str, Poll] = {}
+    awaited: list[Poll] = []
+    for command in commands:
+        results = check_command(preview, command)
+        has_effect = any(result.has_effect for result in results)
+        if isinstance(command.body, SignedBallot) and not all(result.is_void for result in results):
+            ballots.append((command, command.body, has_effect))
+        elif not has_effect:
+            (void if all(result.is_void for result in results) else idle).append(command)
+        elif isinstance(command.body, Equivocation):
+            proofs.append(command)
+        elif isinstance(command.body, SignedBatch):
+            batches.append(command)
+            for proposal, result in zip(command.body.proposals, results, strict=True):
+                if result is TAKES_EFFECT:
+                    polls[proposal.digest] = poll_for(proposal, preview.epoch)
+                    awaited += [polls[proposal.digest]] if gets_early_votes(proposal) else []
+        else:
+            ready.append(command)
+    for command, ballot, has_effect in ballots:
+        counting = () if ballot.is_late else ballot.votes
+        chosen = [vote for vote in counting if vote.proposal in polls and check_early_vote(preview, vote) is None]
+        for vote in chosen:
+            value = VoteValue.ABSTAIN if ballot.signer in preview.faulty else VOTE_VALUES[vote.value]
+            polls[vote.proposal].cast(ballot.signer, value)
+        (ballots_on_new if chosen else ready if has_effect else idle).append(command)
+    is_complete = all(poll.settled() for poll in awaited)
+    # A block includes only the first batch of each voter.
+    batch_by_author = {command.author: command for command in reversed(batches)}
+    chosen_commands = (
+        *proofs,
+        *_round_robin(ready),
+        *reversed(batch_by_author.values()),
+        *_round_robin(ballots_on_new),
+    )
+    early = tuple(command for command, _, has_effect in ballots if not has_effect)
+    return Selection(chosen_commands, is_complete, tuple(void), tuple(idle), early)
+
+
+def _round_robin(commands: Iterable[Command]) -> list[Command]:
+    """Order commands round-robin by author: each author's first command, then each author's second, and so on."""
+    turns: Counter[str] = Counter()
+    ranked = []
+    for command in commands:
+        ranked.append((turns[command.author], command))
+        turns[command.author] += 1
+    return [command for _, command in sorted(ranked, key=lambda item: item[0])]

@@ -1,0 +1,134 @@
+"""Proposals and votes. A voter signs several of them at once, as `ballots` describes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from replication._util.codec import Digest, Name, Number, TaggedStruct, cached, digest_of, encode
+from replication.consensus.approval import GOVERNANCE
+from replication.protocol.crypto.merkle import leaf_hash
+from replication.protocol.schema.epochs import Checkpoint, read_checkpoint
+from replication.protocol.schema.evidence import Inline, SaltedDigest, evidence_text
+from replication.protocol.schema.fields import RequestedBy, Requester, Text
+from replication.protocol.schema.restrictions import Restriction
+from replication.protocol.schema.tool_calls.commands import Claim, PendingCall
+from replication.protocol.schema.tool_calls.grants import GrantScope
+
+STOP_PREFIX: Final = "console-stop-"
+"""The start of the request ID of a stop. See `Proposal.is_stop`."""
+
+
+class Leaf(TaggedStruct, frozen=True, tag="leaf"):
+    """Base class of items that are signed together as the leaves of one Merkle tree."""
+
+    @cached
+    def line(self) -> bytes:
+        """The canonical JSON of the item."""
+        return encode(self)
+
+    @cached
+    def leaf(self) -> bytes:
+        """The RFC 6962 leaf hash of the item."""
+        return leaf_hash(self.line)
+
+    @property
+    def length(self) -> int:
+        """The size of the item in a command, in bytes, including any attached evidence."""
+        return len(self.line)
+
+
+class Proposal(Leaf, frozen=True, tag="proposal"):
+    """A voter's request that the cluster decide on an action.
+
+    `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
+    ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
+    proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from
+    its reserve instead of its share. `repaired` is the proposer's `Epoch.repaired`. Only a grant proposal has a
+    `grant`.
+    """
+
+    proposer: Name
+    request_id: Name
+    action: str
+    target: str
+    evidence: SaltedDigest | Inline
+    window_ms: Number
+    expiry_ms: Number
+    created_ms: Number
+    requested_by: Requester = ""
+    seen: Number = 0
+    restriction: Restriction | None = None
+    call: PendingCall | None = None
+    reserve: bool = False
+    repaired: Number = 0
+    grant: GrantScope | None = None
+
+    @property
+    def length(self) -> int:
+        return len(self.line) + (self.evidence.length if isinstance(self.evidence, SaltedDigest) else 0)
+
+    @cached
+    def digest(self) -> str:
+        """The Merkle leaf hash of the proposal in hex, which votes use to refer to the proposal.
+
+        The hash covers all fields.
+        """
+        return self.leaf.hex()
+
+    @cached
+    def claim(self) -> Claim | None:
+        """The claim of a call in review, within its enforcement point."""
+        if self.call is None or self.call.claim is None:
+            return None
+        return self.call.claim.within(self.requested_by)
+
+    @cached
+    def checkpoint(self) -> Checkpoint | None:
+        """The checkpoint that the proposal contains, or None. Nodes decide a checkpoint without humans or policies."""
+        return read_checkpoint(evidence_text(self.evidence) or b"") if self.action == GOVERNANCE else None
+
+    @property
+    def is_stop(self) -> bool:
+        """Whether the proposal is a quarantine that its proposer cannot close, so that others can rely on it."""
+        return self.action == "quarantine" and self.request_id.startswith(STOP_PREFIX)
+
+    @cached
+    def content(self) -> str:
+        """A digest of the proposal's content, which is used to recognize a retried request.
+
+        It omits the proposer, the request ID and the time, so that a retry through any voter has the same digest.
+        """
+        limits = self.window_ms, self.expiry_ms, self.seen
+        return digest_of((self.action, self.target, self.evidence, *limits, self.grant or self.restriction))
+
+
+class Vote(Leaf, frozen=True, tag="vote"):
+    """One voter's vote on the proposal whose digest is `proposal`.
+
+    `revision` counts vote changes, if the voting rules allow them. An early vote has the `height` of its agenda and
+    counts only in the block at that height. All other votes have height 0.
+
+    A `late` vote is on a proposal that is already decided, and has revision 0 and height 0. It enters the audit log,
+    but no tally (§17.14).
+    """
+
+    proposal: Digest
+    value: str
+    reason: Text = ""
+    revision: Number = 0
+    voted_ms: Number = 0
+    requested_by: RequestedBy = ""
+    height: Number = 0
+    late: bool = False
+
+    @property
+    def slot(self) -> tuple[str, int, int, bool]:
+        """The key under which a correct voter signs at most one vote: (proposal, revision, height, late).
+
+        Two different votes in one slot are an equivocation.
+        """
+        return self.proposal, self.revision, self.height, self.late
+
+
+AUTOMATIC_PREFIX: Final = "call-count-"
+"""The start of the request ID of an automatic proposal, by which a voter recognizes its proposals after a restart."""
