@@ -84,6 +84,20 @@ def test_page_names_only_existing_repository_paths(page: Path) -> None:
     assert [path for path in paths if not (ROOT / path).exists() and not path.startswith("deploy/site")] == []
 
 
+@pytest.mark.parametrize("heading", ["## Follow one vote", "### When the coordinator dies", "## Follow one tool call"])
+def test_architecture_names_only_functions_that_its_files_define(heading: str) -> None:
+    section = (
+        (DOCS / "concepts" / "architecture.md").read_text(encoding="utf-8").split(f"{heading}\n")[1].split("\n#")[0]
+    )
+    introduction, *steps = re.split(r"\n\d+\. ", section)
+    assert steps
+    assert len(set(re.findall(r"`(src/.+?)`", section))) <= 10
+    for step in steps:
+        (path,) = re.findall(r"`(src/.+?)`", step) or re.findall(r"`(src/.+?)`", introduction)
+        defined = re.findall(r"(?:def|class) (\w+)", (ROOT / path).read_text(encoding="utf-8"))
+        assert set(re.findall(r"`(\w+)`", step)) <= set(defined), path
+
+
 @cache
 def defined_tests() -> set[str]:
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
