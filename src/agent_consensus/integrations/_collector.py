@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.builder import TranscriptBuilder
@@ -13,7 +13,6 @@ from agent_consensus.collection.content import call_entry, gap
 from agent_consensus.collection.history import UNSEEN_CONVERSATION, UNSEEN_START, History, Recent
 from agent_consensus.formats.messages import MessageError
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
-from agent_consensus.integrations._nesting import running_tool
 
 logger = logging.getLogger(__name__)
 
@@ -28,13 +27,12 @@ MIN_HISTORY_BYTES: Final = 16 * 2**10
 FAILED: Final = gap("content that the integration could not read")
 
 
-def new_history(lineage: object = None) -> History:
-    """Return the history with which a conversation begins in the current context. See `History.lineage`."""
-    parent = running_tool.get()
-    if parent is None:
-        return History(lineage=lineage or object())
-    inherited = record(Transcript(), [UNSEEN_START]) if parent.transcript is None else parent.transcript
-    return History(inherited, is_delegated=True, lineage=lineage or object())
+class CallingTool(Protocol):
+    """The tool call inside which a sub-agent runs. Each such call has its own set of conversations."""
+
+    @property
+    def transcript(self) -> Transcript | None:
+        """The conversation that led to the call, or None if it is unknown."""
 
 
 def convert_or_gap(convert: Callable[..., Iterable[TranscriptEntry]], *arguments: Any) -> list[TranscriptEntry]:
@@ -66,21 +64,33 @@ def _log_failure(error: Exception) -> None:
 class Collector:
     """The histories of one integration. The methods are thread-safe, and a failure to collect becomes a gap.
 
-    Attributes:
+    Args:
         is_enabled: Whether transcripts are collected. Otherwise every transcript is None.
+        calling_tool: A function that returns the tool call in progress, or None outside any tool.
+
+    Attributes:
         builder: The cache of converted messages.
     """
 
-    def __init__(self, is_enabled: bool) -> None:
+    def __init__(self, is_enabled: bool, calling_tool: Callable[[], CallingTool | None]) -> None:
         self.is_enabled = is_enabled
+        self._calling_tool = calling_tool
         self.builder = TranscriptBuilder()
         self._histories = Recent[History](MAX_HISTORY_BYTES)
         self._lock = ProcessLock()
 
+    def new_history(self, lineage: object = None) -> History:
+        """Return the history with which a conversation begins in the current context. See `History.lineage`."""
+        parent = self._calling_tool()
+        if parent is None:
+            return History(lineage=lineage or object())
+        inherited = record(Transcript(), [UNSEEN_START]) if parent.transcript is None else parent.transcript
+        return History(inherited, is_delegated=True, lineage=lineage or object())
+
     def find(self, key: Hashable) -> History | None:
         """Return the history of a conversation in the current context, or None if the conversation is unknown."""
         with self._lock:
-            return self._histories.get((key, running_tool.get()))
+            return self._histories.get((key, self._calling_tool()))
 
     def transcript(self, key: Hashable) -> Transcript | None:
         """Return the transcript of a conversation, or None if the conversation is unknown."""
@@ -90,12 +100,12 @@ class Collector:
     def store(self, key: Hashable, history: History, *, replaces: Hashable = None) -> None:
         """Remember the history of a conversation, which may have had another key so far."""
         with self._lock:
-            self._histories.pop((replaces, running_tool.get()))
-            self._histories.put((key, running_tool.get()), history, max(history.weight, MIN_HISTORY_BYTES))
+            self._histories.pop((replaces, self._calling_tool()))
+            self._histories.put((key, self._calling_tool()), history, max(history.weight, MIN_HISTORY_BYTES))
 
     def update(self, key: Hashable, change: Callable[[History], History]) -> Transcript | None:
         """Change the history of a conversation, and return its transcript."""
-        return self._update((key, running_tool.get()), new_history, change)
+        return self._update((key, self._calling_tool()), self.new_history, change)
 
     def view(
         self, history: History, items: Sequence[T], convert: Callable[[T], Iterable[TranscriptEntry]], source: str = ""

@@ -1,17 +1,25 @@
-"""The steps that every integration takes before a tool runs."""
+"""The steps that every integration takes before a tool runs, and the record of the tool that is running.
+
+`Enforcement` and `RunningTool` depend on each other: a running tool remembers the enforcement that admitted it, and an
+enforcement checks the tools inside which a new call starts. `_nesting` explains the rules for such calls.
+"""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from copy import copy, deepcopy
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
 from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall, permit_error
 from agent_consensus.client import Gate, PermitClient
+from agent_consensus.collection.content import gap
+from agent_consensus.collection.history import History
 from agent_consensus.errors import (
     AgentBlockedError,
     CallerError,
@@ -25,15 +33,16 @@ from agent_consensus.errors import (
 )
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.escape import printable
-from agent_consensus.formats.names import AGENT_FORM, is_agent
-from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.formats.names import AGENT_FORM, covers, is_agent
+from agent_consensus.formats.transcripts import EntryKind, Transcript
 from agent_consensus.integrations._collector import Collector
-from agent_consensus.integrations._nesting import RunningTool, running_tool, unrelated_callers
 from agent_consensus.results import AgentStatus, GateResult, Permit
 from agent_consensus.values import encode_arguments, restore_arguments
 
 HELD_PERMIT_SECONDS: Final = 30.0
 """How long an integration can keep a permit before the tool starts."""
+
+UNSEEN_RESULTS: Final = gap("the results of the earlier calls inside the running tool")
 
 ContextSource = Mapping[str, Any] | Callable[..., Mapping[str, Any]]
 """The application's facts for the policy, or a function that returns the facts of the current run."""
@@ -188,7 +197,7 @@ class Enforcement:
         self.agent = agent
         self.exempt = tuple(exempt)
         self.wait = wait
-        self.collector = Collector(transcript and self.client is not None)
+        self.collector = Collector(transcript and self.client is not None, _calling_tool)
         self.inherited_from: RunningTool | None = None
         self._context = context if context is None or callable(context) else _encode_context(context)
 
@@ -402,6 +411,68 @@ class Enforcement:
         if status.status is AgentStatus.UNVERIFIABLE and self.client is not None and is_agent(status.agent):
             raise PermitUnavailableError(printable(f"{status.agent} cannot call tools now: {status.reason}"))
         raise AgentBlockedError(status)
+
+
+running_tool: Final[ContextVar[RunningTool | None]] = ContextVar("running_tool", default=None)
+
+
+@dataclass(frozen=True, eq=False)
+class RunningTool:
+    """A tool call in progress. An agent that the tool starts is a sub-agent, in any framework.
+
+    Attributes:
+        enforcement: The enforcement that admitted the call.
+        agent: The agent that made the call.
+        tool: The tool's qualified name.
+        conversation: The ID of the call's conversation, or an empty string.
+        transcript: The conversation that led to the call, or None if it is unknown.
+        context: The encoded context of the call.
+        is_resumable: Whether the framework can continue the tool after a pause without repeating any of its work.
+        caller: The tool that was running when this object was created.
+        finished: The tools of the nested calls that have returned, yielded or raised something to this tool's body.
+    """
+
+    enforcement: Enforcement
+    agent: str
+    tool: str
+    conversation: str
+    transcript: Transcript | None
+    context: bytes
+    is_resumable: bool = False
+    caller: RunningTool | None = field(default_factory=running_tool.get)
+    finished: list[str] = field(default_factory=list)
+
+    def for_direct_call(self, history: History) -> History:
+        """Return the history for a call that this tool's code makes. `history` continues this tool's transcript.
+
+        The code can pass one call's result to the next call, so a missing result counts as untrusted text. The gap must
+        precede the later calls, or a trusted tool that repeats that text would give it an origin.
+        """
+        added = history.log.since(len(self.transcript or ()))
+        recorded = sum(entry.kind == EntryKind.CALL for entry in added)
+        return history.include([UNSEEN_RESULTS]) if len(self.finished) > recorded else history
+
+
+def _calling_tool() -> RunningTool | None:
+    """Return the tool call in progress. Unlike `running_tool.get`, this function can be pickled with its collector."""
+    return running_tool.get()
+
+
+def unrelated_callers(agent: str) -> Iterator[RunningTool]:
+    """Yield the running tools of the agents whose holds a check of the name `agent` would miss."""
+    checked = [agent]
+    for tool in running_tools():
+        if not any(covers(tool.agent, name) for name in checked):
+            checked.append(tool.agent)
+            yield tool
+
+
+def running_tools() -> Iterator[RunningTool]:
+    """Yield the tool calls in progress, from the innermost to the outermost."""
+    tool = running_tool.get()
+    while tool is not None:
+        yield tool
+        tool = tool.caller
 
 
 def _matches(tool: str, pattern: str) -> bool:

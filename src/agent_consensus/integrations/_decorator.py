@@ -10,14 +10,14 @@ from typing import Any, TypeVar, cast
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError
 from agent_consensus.integrations._binding import BoundCall
-from agent_consensus.integrations._common import ContextSource, Enforcement, ToolCallOptions
+from agent_consensus.integrations._common import ContextSource, Enforcement, RunningTool, ToolCallOptions
 from agent_consensus.integrations._function_transcripts import (
     AdmittedCall,
     FunctionTranscripts,
     MessageSource,
     UserSource,
 )
-from agent_consensus.integrations._nesting import RunningTool, running
+from agent_consensus.integrations._nesting import running
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

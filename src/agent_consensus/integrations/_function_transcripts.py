@@ -21,9 +21,9 @@ from agent_consensus.collection.history import History
 from agent_consensus.collection.providers import Messages, read_messages, read_tools, unpack, without_models
 from agent_consensus.errors import CallerError
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
-from agent_consensus.integrations._common import Enforcement
-from agent_consensus.integrations._nesting import RunningTool, running, running_tool
+from agent_consensus.integrations._collector import Collector, change_or_gap
+from agent_consensus.integrations._common import Enforcement, RunningTool, running_tool
+from agent_consensus.integrations._nesting import running
 from agent_consensus.values import encode_arguments
 
 MessageSource = Messages | Callable[[], Messages]
@@ -102,7 +102,7 @@ class FunctionTranscripts:
         key = self._key(conversation)
         # Without a conversation, the messages of two calls may belong to different users.
         known = self._collector.find(key) if key else None
-        history = known or new_history(lineage=key or self)
+        history = known or self._collector.new_history(lineage=key or self)
         if self._user_messages is not None:
             history = history.include([UNSEEN_CONTEXT, *self._user_entries()])
         history = change_or_gap(history, self._observe)

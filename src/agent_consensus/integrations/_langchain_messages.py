@@ -25,8 +25,8 @@ from agent_consensus.collection.content import (
 from agent_consensus.collection.history import UNSEEN_REQUEST, History, Recent
 from agent_consensus.formats.messages import entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap, new_history
-from agent_consensus.integrations._nesting import running_tool
+from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap
+from agent_consensus.integrations._common import running_tool
 from agent_consensus.values import encode_arguments
 
 MAX_DECLARATIONS: Final = 4096
@@ -127,7 +127,7 @@ class LangChainCollector:
         for key in _keys(messages, thread):
             if (history := self._collector.find(key)) is not None:
                 return Observation(key, history)
-        return Observation(None, new_history())
+        return Observation(None, self._collector.new_history())
 
     def _store(self, observation: Observation, messages: list[Any], thread: Hashable) -> None:
         if (key := next(_keys(messages, thread), None)) is not None:

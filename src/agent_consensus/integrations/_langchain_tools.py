@@ -19,8 +19,9 @@ from langgraph.store.base import BaseStore
 
 from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall, forwarded_keywords
+from agent_consensus.integrations._common import RunningTool, running_tool
 from agent_consensus.integrations._internals import require_internals
-from agent_consensus.integrations._nesting import RunningTool, assigned, running_tool
+from agent_consensus.integrations._nesting import assigned
 
 require_internals("langchain-core", "langchain_core.tools:BaseTool._run", "langchain_core.tools:BaseTool._arun")
 require_internals(

@@ -16,8 +16,7 @@ import msgspec
 
 from agent_consensus._http import logger
 from agent_consensus.errors import PermitError, PermitPendingError
-from agent_consensus.integrations._common import Enforcement
-from agent_consensus.integrations._nesting import running_tool
+from agent_consensus.integrations._common import Enforcement, running_tool
 from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import MAX_KEY_LENGTH
 

@@ -11,7 +11,7 @@ from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.content import as_text, call_entry, declaration, demoted, gap, hosted_result, untrusted
 from agent_consensus.collection.history import SERVER_STATE, History, Recent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
+from agent_consensus.integrations._collector import Collector, change_or_gap
 
 MAX_INSTRUCTION_CHARACTERS: Final = 16 * 2**20
 
@@ -66,7 +66,7 @@ class PydanticCollector:
 
         def change(history: History) -> History:
             # The model also read an MCP server's text before it made the calls in the saved messages of earlier runs.
-            earlier = new_history() if history.instruction_lines is None else history
+            earlier = self._collector.new_history() if history.instruction_lines is None else history
             history = history.insert(len(earlier.log), add_instructions_and_tools)
             return self._observe(history, request.messages, ctx, source="request")
 
@@ -84,7 +84,7 @@ class PydanticCollector:
             declared = [_declare(tool.tool_def) for tool in tools.values()]
             return self._observe(history.include([*declared, *map(untrusted, saved)]), ctx.messages, ctx)
 
-        return change_or_gap(new_history(), resume).transcript
+        return change_or_gap(self._collector.new_history(), resume).transcript
 
     def _observe(
         self,

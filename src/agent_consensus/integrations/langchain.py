@@ -46,7 +46,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
 )
 from agent_consensus.formats.names import covers, descendant
-from agent_consensus.integrations._common import ContextSource, Enforcement, ToolCallOptions
+from agent_consensus.integrations._common import ContextSource, Enforcement, RunningTool, ToolCallOptions, running_tool
 from agent_consensus.integrations._langchain_messages import LangChainCollector
 from agent_consensus.integrations._langchain_tools import (
     Bind,
@@ -56,7 +56,7 @@ from agent_consensus.integrations._langchain_tools import (
     intercept_nested_calls,
     only_protected_tools,
 )
-from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
+from agent_consensus.integrations._nesting import assigned, may_pause, running
 from agent_consensus.integrations._pauses import (
     NO_RESULT,
     amove_on,

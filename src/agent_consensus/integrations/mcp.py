@@ -37,10 +37,10 @@ from agent_consensus.errors import (
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap
-from agent_consensus.integrations._common import ContextSource, Enforcement
+from agent_consensus.integrations._common import ContextSource, Enforcement, RunningTool, unrelated_callers
 from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._mcp import WITHDRAW_TIMEOUT_SECONDS
-from agent_consensus.integrations._nesting import RunningTool, running, unrelated_callers
+from agent_consensus.integrations._nesting import running
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]

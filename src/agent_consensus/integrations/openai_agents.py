@@ -53,8 +53,15 @@ from agent_consensus.errors import (
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations import _openai_tools as tools
-from agent_consensus.integrations._common import ContextSource, Enforcement, HeldError, HeldPermit
-from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
+from agent_consensus.integrations._common import (
+    ContextSource,
+    Enforcement,
+    HeldError,
+    HeldPermit,
+    RunningTool,
+    running_tool,
+)
+from agent_consensus.integrations._nesting import assigned, may_pause, running
 from agent_consensus.integrations._openai_messages import OpenAICollector
 from agent_consensus.integrations._pauses import NO_RESULT, amove_on, conversation_of, step_in, with_all_results
 from agent_consensus.pending import PendingCall

@@ -35,11 +35,13 @@ from agent_consensus.integrations._common import (
     ContextSource,
     Enforcement,
     HeldPermit,
+    RunningTool,
     ToolCallOptions,
     have_same_encoding,
+    running_tool,
 )
 from agent_consensus.integrations._internals import require_internals
-from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
+from agent_consensus.integrations._nesting import assigned, may_pause, running
 from agent_consensus.integrations._pauses import amove_on, payload_of, step_in
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 
 import pytest
 
@@ -14,10 +15,10 @@ from agent_consensus.errors import AgentBlockedError, PermitError
 from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector
-from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._common import UNSEEN_RESULTS, Enforcement, RunningTool
 from agent_consensus.integrations._function_transcripts import FunctionTranscripts
 from agent_consensus.integrations._mcp import refusal_text
-from agent_consensus.integrations._nesting import UNSEEN_RESULTS, RunningTool, running
+from agent_consensus.integrations._nesting import running
 from agent_consensus.results import AgentStatus, GateResult
 from agent_consensus.values import encode_arguments
 
@@ -83,7 +84,7 @@ def test_history_first_system_prompt_after_turn_without_one_is_untrusted() -> No
 
 
 def test_collector_converts_each_message_once() -> None:
-    collector = Collector(is_enabled=True)
+    collector = Collector(is_enabled=True, calling_tool=lambda: None)
     converted: list[str] = []
     messages: list[str] = []
 
@@ -99,9 +100,15 @@ def test_collector_converts_each_message_once() -> None:
 
 @pytest.mark.parametrize("parent", [None, Transcript().extend([REQUEST])])
 def test_collector_conversation_inside_tool_is_delegated(parent: Transcript | None) -> None:
+    collector = Enforcement(PermitClient("unix:unused"), "agent-7").collector
     with running(RunningTool(Enforcement(Gate("unix:unused"), "agent-7"), "agent-7", "delegate", "", parent, b"{}")):
-        transcript = Collector(is_enabled=True).update("run", lambda new: new.observe(Transcript().extend([FORGED])))
+        transcript = collector.update("run", lambda new: new.observe(Transcript().extend([FORGED])))
     assert list(transcript or ()) == [REQUEST if parent else UNSEEN_START, untrusted(FORGED.text)]
+
+
+def test_collector_of_new_enforcement_can_be_pickled() -> None:
+    collector = pickle.loads(pickle.dumps(Enforcement(PermitClient("unix:unused"), "agent-7").collector))
+    assert list(collector.update("run", lambda history: history.append([REQUEST]))) == [REQUEST]
 
 
 def test_function_transcript_after_another_nested_call_has_gap() -> None:
