@@ -23,7 +23,7 @@ from replication.protocol.schema.evidence import NO_EVIDENCE
 from replication.protocol.schema.proposals import STOP_PREFIX, Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.pages.agents import _propose
-from replication.ui.console.pages.stop import _choose
+from replication.ui.console.pages.stop import _find_stops
 from replication.ui.console.stops import blocking_hold, load_stop, stop_to_join, stops_to_approve
 from replication.ui.text.status import approvals_needed
 from replication.verify import verify_export
@@ -183,8 +183,8 @@ def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(buil
     running, stopped = Mock(items=[]), Mock(items=[HoldInfo("prop-0002", "quarantine", "agent-7", False)])
     console.ask.side_effect = [running, running, running, stopped]
     with pytest.raises(HTTPException):
-        asyncio.run(_choose(console, "agent-7", "prop-0001"))
-    assert asyncio.run(_choose(console, "agent-7", "prop-0001")) == []
+        asyncio.run(_find_stops(console, "agent-7", "prop-0001"))
+    assert asyncio.run(_find_stops(console, "agent-7", "prop-0001")) == []
 
 
 def test_load_stop_during_an_outage_waits_for_no_node() -> None:

@@ -1,6 +1,12 @@
-"""The checks of `acp doctor` for operations that the ledger would refuse, and status lists that a gate would reject.
+"""The checks of `acp doctor` that find a cluster whose nodes are up, but which cannot do its job.
 
-This module does no I/O. Every node's refusal is a finding, so a faulty node cannot hide the refusals of the others.
+Two such failures are invisible in the state of the nodes, so the doctor tries the real thing and this module, which
+does no I/O, turns the outcome into findings:
+
+* Each voter tests whether it could make a proposal of each kind, without making it. It cannot if the audit log is full,
+  for example. `diagnose_refusals` reports that as "reviews are refused: ...", with advice on how to make room.
+* The doctor reads the status list, which is the signed list of stopped agents, as a gate on an agent's host would. A
+  gate blocks every agent while it has no valid list, which `unusable_status_list` reports.
 """
 
 from __future__ import annotations
@@ -35,43 +41,64 @@ _ADVICE_BY_REASON: Final[Mapping[str, str]] = {
 
 
 def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: int) -> Iterator[DoctorFinding]:
-    """Report what the voters cannot propose.
+    """Yield one finding for each operation that is refused, and for each client or agent to which that applies.
 
-    A finding is critical if a commit quorum refuses, because the remaining voters may be faulty. It stays a warning if
-    a party has only spent its own quota.
+    The refusal of a single node is enough for a finding, so a faulty node cannot hide the refusals of the others.
 
     Args:
-        refusals: The refusals that each voter reported.
-        quorum: The size of a commit quorum.
+        refusals: The test proposals that each node has refused, by the name of the node.
+        quorum: The number of voters that must agree to commit a block.
     """
     groups = defaultdict[tuple[str, str, str], dict[str, LedgerRefusal]](dict)
     for node, reported in sorted(refusals.items()):
         for refusal in reported:
             groups[refusal.operation, refusal.client, refusal.agent][node] = refusal
+
     for (operation, client, agent), by_node in groups.items():
-        refusing = by_node.keys() | groups.get((operation, "", ""), {})
-        is_own_quota = bool(agent if operation == Operation.REVIEWS else client)
-        party = f" for {agent}" * bool(agent) + f" from {client}" * bool(client)
-        causes = {refusal.reason: refusal.message.partition(". ")[0] for refusal in by_node.values()}
+        # A node that refuses the operation for everyone also refuses it for this client or agent.
+        refusing_everyone = groups.get((operation, "", ""), {})
+        quorum_refuses = len(by_node.keys() | refusing_everyone.keys()) >= quorum
+        is_review = operation == Operation.REVIEWS
+        # Reviews count against the quota of an agent, and the other operations against that of a client.
+        is_own_quota = bool(agent if is_review else client)
+
+        for_agent = f" for {agent}" if agent else ""
+        from_client = f" from {client}" if client else ""
+        problems = {refusal.reason: _first_sentence(refusal.message) for refusal in by_node.values()}
+        advice = [_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in problems]
         yield DoctorFinding(
-            Severity.CRITICAL if len(refusing) >= quorum and not is_own_quota else Severity.WARNING,
-            ", ".join(by_node),
-            f"{operation}{party} are refused: {'; '.join(causes.values())}",
-            " ".join(_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in causes),
-            # A call goes to another voter if the first one refuses it.
-            Availability.IMPAIRED
-            if len(refusing) >= quorum and operation == Operation.REVIEWS
-            else Availability.HEALTHY,
+            # Once a quorum refuses, the remaining voters may all be faulty. A spent quota hurts only its owner.
+            severity=Severity.CRITICAL if quorum_refuses and not is_own_quota else Severity.WARNING,
+            subject=", ".join(by_node),
+            message=f"{operation}{for_agent}{from_client} are refused: {'; '.join(problems.values())}",
+            advice=" ".join(advice),
+            # A tool call goes to another voter if the first one refuses it, so a few refusals fail no call.
+            impact=Availability.IMPAIRED if quorum_refuses and is_review else Availability.HEALTHY,
             kind="spent-quota" if is_own_quota else "refusal",
         )
 
 
+def _first_sentence(message: str) -> str:
+    return message.partition(". ")[0]
+
+
 def unusable_status_list(source: str, error: ReplicationError, advice: str) -> DoctorFinding:
-    """Return the finding for a source whose status list a gate rejects with `error`."""
-    if isinstance(error, StatusListUnusableError) and error.cause in ("ahead", "rollback"):
-        problem, _, fix = str(error).partition(". ")
-        cause = "block time is ahead of the clock, so " * (error.cause == "ahead")
-        message = f"{cause}gates block all agents: {problem}"
-        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.", kind="block-time" if cause else "rollback")
+    """Return the finding for a status list that a gate rejects.
+
+    Args:
+        source: The place from which the list was read, such as a node or a mirror.
+        error: The gate's reason to reject the list.
+        advice: How to repair that source.
+    """
+    cause = error.cause if isinstance(error, StatusListUnusableError) else None
+    # If the list is dated in the future or the cluster was rolled back, repairing the source would not help. Those
+    # errors state the problem in their first sentence, and the right fix in the rest.
+    problem, _, fix = str(error).partition(". ")
+    if cause == "ahead":
+        message = f"block time is ahead of the clock, so gates block all agents: {problem}"
+        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.", kind="block-time")
+    if cause == "rollback":
+        message = f"gates block all agents: {problem}"
+        return DoctorFinding(Severity.CRITICAL, source, message, f"{fix}.", kind="rollback")
     message = f"gates that use only this source are blocking all agents: {error}"
     return DoctorFinding(Severity.CRITICAL, source, message, advice, kind="status-list")

@@ -1,8 +1,15 @@
-"""Reads one proposal, or all decisions, from archives.
+"""Reads proposals that the nodes no longer have from the archives of the audit log.
 
-An archive starts with the state of a checkpoint, which has the entries of the proposals that were open. The archive
-with a proposal's tally therefore has everything for its decision certificate. No file is trusted: each entry that is
-used must have a valid commit certificate, in a block that today's faulty voters could not have forged.
+At each checkpoint, a node moves its older blocks into an archive file. When `acp show prop-0042` asks for a proposal
+that has gone that way, the command finds it with `from_archives`. `acp audit stream` catches up on old decisions with
+`archived_decisions`.
+
+An archive has one JSON record on each line: a header, the state at the previous checkpoint, and then the blocks. That
+state repeats the audit entries of the proposals that were still open, so the archive in which a proposal ends has
+everything for its decision certificate.
+
+No file is trusted, because it may come from a faulty voter. An entry is used only with proof that a quorum committed
+it. The voters change over time, so the reader also follows the *epochs*, which are the periods between such changes.
 """
 
 from __future__ import annotations
@@ -16,6 +23,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import cache
 from itertools import pairwise, takewhile
 from pathlib import Path
+from typing import Final
 
 from msgspec import Raw
 
@@ -39,9 +47,9 @@ from replication.node.storage.store import Store
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.audit_chain import AuditEventType, CommittedBallot
+from replication.protocol.schema.audit_chain import AuditEventType, CommittedBallot, Entry
 from replication.protocol.schema.ballots import InclusionProof
-from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.blocks import Block, Header
 from replication.protocol.schema.evidence import SaltedDigest
 from replication.protocol.schema.genesis import require_protocol
 from replication.protocol.schema.tally import Tally
@@ -51,176 +59,236 @@ from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.export import Export, ExportChain
 from replication.ui.activity.decisions import VerifiedDecision
 
+ALL_PROPOSALS: Final = ""
+"""The proposal ID with which an `ArchivedProposal` collects the entries of every proposal."""
+
 
 class ArchivedProposal:
-    """A finished proposal that was read from archives.
+    """Collects the verified audit entries of a finished proposal from archives.
+
+    Call `search`, and then `info` or `certificate`. The entries go into a database like a node's, so that the node's
+    own code can describe the proposal and build its certificate.
+
+    Args:
+        proposal_id: The proposal to collect, or `ALL_PROPOSALS` for `decisions`.
+        known: The epochs that the caller has verified.
+        confirm: A function that proves early blocks to `known`, by following the audit log back from later ones. That
+            is needed if the cluster has grown so much that today's faulty voters could have forged an early quorum.
+            It is slow, so it is called only for such a block, and only once.
 
     Attributes:
-        store: A database in memory that has only the proposal's entries and evidence.
+        store: The database, which is in memory. The caller must close it.
     """
 
     def __init__(self, proposal_id: str, known: EpochChain, confirm: Callable[[], None] = lambda: None) -> None:
-        """Start to read a proposal, or all proposals for the ID "".
-
-        `confirm` confirms the blocks of outgrown epochs in `known`. It is slow, so it is called only if it is needed.
-        """
-        self._confirm = cache(confirm)
         connection = sqlite3.connect(":memory:", isolation_level=None)
         Store.format(connection, known.genesis, SafetyState())
         self.store = Store.attach(connection, known.genesis)
         self._id = proposal_id
         self._epochs = known.copy()
-        self._proofs: dict[str, EpochProof] = {}
-        """The proof of the proposal's latest entry of each event type. An expiry counts as a tally."""
+        self._confirm = cache(confirm)
+        self._latest: dict[str, EpochProof] = {}
+        """The latest entry of each event type, with its proof. An expiry counts as a tally."""
         self._receipts = set[int]()
-        self._proposed: dict[str, int] = {}
+        """The sequence numbers of the entries in which executors report on the proposal."""
+        self._proposed_at: dict[str, int] = {}
+        """The sequence number of the entry that opened each proposal, by proposal ID."""
         self._tallies: dict[str, EpochProof] = {}
+        """The entry that ended each proposal, with its proof, by proposal ID."""
 
     def search(self, archives: Sequence[Archive], *, with_receipts: bool) -> bool:
         """Read the archives that have the proposal's entries, and return whether it has ended in them.
 
         A file that cannot be read causes a warning, and another voter's copy takes its place.
+
+        Args:
+            archives: The available archives, oldest first. Several voters may have a copy of the same blocks.
+            with_receipts: Whether to read on after the tally, because executors' receipts and late votes can be in a
+                later archive.
         """
         number = parse_proposal_id(self._id)
-        start = archives[max(0, bisect_left(archives, number, key=_proposals_before) - 1)].first if archives else 0
-        covered, end = -1, sys.maxsize
-        tally = None
+        first_height = _height_to_start_at(archives, number)
+        last_height = sys.maxsize  # It is unknown so far where the proposal's entries end.
+        read_height = -1
+        has_tally = False
         for archive in archives:
+            if archive.last < first_height or archive.first > last_height:
+                continue
             # Until the tally is found, every copy is read, because a forged copy can omit the proposal.
-            if archive.last < start or archive.first > end or (tally is not None and archive.last <= covered):
+            if has_tally and archive.last <= read_height:
                 continue
             try:
                 with naming(archive.path):
-                    is_mentioned = self._read(archive.path)
-                    tally = self._complete_tally()
+                    is_mentioned = self._read_archive(archive.path)
+                    has_tally = self._has_complete_tally()
             except (OSError, VerificationError) as error:
-                last_epoch = self._epochs.epochs[sum(header.height < archive.last for header in self._epochs.ends)]
-                require_protocol(last_epoch.rules.protocol_version)
+                self._require_supported_protocol(archive)
                 note(f"warning: {error}")
                 continue
-            covered = archive.last
-            end = sys.maxsize if is_mentioned or _proposals_before(archive) < number else archive.last
-            if tally is not None and not with_receipts:  # Receipts and late votes can be in a later archive.
+            if has_tally and not with_receipts:
                 break
-        return tally is not None
+            read_height = archive.last
+            # If the proposal is older than this archive and does not appear in it, later archives will not have it.
+            may_appear_later = is_mentioned or _proposals_before(archive) < number
+            last_height = sys.maxsize if may_appear_later else archive.last
+        return has_tally
 
-    def _complete_tally(self) -> Tally | None:
-        """Return the tally if it has been read. Raise `VerificationError` if an entry that it counts is missing."""
-        if AuditEventType.TALLY not in self._proofs:
-            return None
-        tally = self.store.chain.data(self._proofs[AuditEventType.TALLY].entry.sequence, Tally)
-        counted = {*(vote.entry for vote in tally.votes.values()), *(vote.entry for vote in tally.approvals.values())}
-        stored = {sequence for (sequence,) in self.store.database.query("SELECT sequence FROM entries")}
-        is_whole = AuditEventType.PROPOSE in self._proofs and stored >= {*counted, *tally.excluded.values()}
-        require(is_whole, f"an entry of {self._id} is missing")
-        return tally
+    def info(self) -> ProposalInfo:
+        """Return the proposal as a node described it before it was archived."""
+        proposed = self._latest[AuditEventType.PROPOSE].entry
+        ended = self._latest[AuditEventType.TALLY].entry
+        tally = self.store.chain.data(ended.sequence, Tally)
+        finished = FinishedProposal.from_tally(self.store.chain.proposal_of(proposed.sequence), "", 0, ended, tally)
+        # An executor carries out an action and sends a receipt. The cluster applies a governance change itself.
+        has_succeeded = any(self.store.chain.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
+        status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._latest else finished.status
+        receipts = tuple(sorted(self._receipts))
+        row = ProposalRow(finished.number, proposed.sequence, ended.sequence, status, tally.decision, receipts)
+        # A node's response has unparsed JSON. Converting it to a gRPC message and back parses that, as in a client.
+        message = convert.to_message(proposal_info(self.store, row), CALLS[GetProposalRequest].response_message)
+        return convert.from_message(message, ProposalInfo)
 
-    def _read(self, path: Path) -> bool:
-        """Add the proposal's entries from one archive, and return whether the archive mentions the proposal."""
-        is_own = read(next(read_lines(path), b""), Export).cluster == self._epochs.genesis.cluster
-        require(is_own, "the archive is from another cluster")
-        name = encode(self._id) if self._id else b'"prop-'
+    def certificate(self, proposal_id: str = "") -> str:
+        """Return the decision certificate, which the caller must verify. Only `ALL_PROPOSALS` needs `proposal_id`."""
+        tally = self._tallies[proposal_id or self._id]
+        # A verifier starts from the genesis file, so it needs every change of the voters before the tally.
+        changes = (proof for proof in self._epochs.proofs if proof.commit.record.epoch < tally.commit.record.epoch)
+        return certificate_of(self.store, self._proposed_at[tally.entry.proposal_id], tally, changes).decode()
+
+    def decisions(self, path: Path, sequences: range) -> list[VerifiedDecision]:
+        """Return the decisions of a verified archive that have the given sequence numbers, in the order of the log."""
+        self._read_archive(path)
+        return [
+            VerifiedDecision.of(self.certificate(proposal_id), self._epochs)
+            for proposal_id, tally in self._tallies.items()
+            if tally.entry.sequence in sequences and tally.entry.event_type == AuditEventType.TALLY  # Not an expiry.
+        ]
+
+    def _read_archive(self, path: Path) -> bool:
+        """Collect the proposal's entries from one archive, and return whether the archive mentions the proposal."""
+        require(_header_of(path).cluster == self._epochs.genesis.cluster, "the archive is from another cluster")
+        # Parsing every line would take minutes for a large archive, so a search for bytes selects the lines first.
+        # Changes of the voters and proofs of a voter's misbehavior matter even if they do not name the proposal.
+        quoted_id = b'"prop-' if self._id == ALL_PROPOSALS else encode(self._id)
         is_mentioned = False
-        # Parsing every line would take minutes for a large archive.
-        for previous, raw in pairwise(read_lines(path)):
-            is_mentioned |= name in raw
-            if name in raw or b'"event_type":"governance"' in raw or b'"event_type":"equivocation"' in raw:
-                line = _parse(raw)
-                if isinstance(line, EpochProof):
-                    self._follow(line)
-                elif isinstance(line, ExportedBlock):
-                    self._add_block(line, _parse(previous))
+        for previous_line, line in pairwise(read_lines(path)):
+            is_mentioned |= quoted_id in line
+            if quoted_id in line or b'"event_type":"governance"' in line or b'"event_type":"equivocation"' in line:
+                record = _parse(line)
+                if isinstance(record, EpochProof):
+                    self._follow_epoch(record)
+                elif isinstance(record, ExportedBlock):
+                    self._read_block(record, _parse(previous_line))
         return is_mentioned
 
-    def _follow(self, proof: EpochProof) -> None:
+    def _read_block(self, block: ExportedBlock, previous: StateLine | Export) -> None:
+        """Collect the entries that the proposal needs from a block. `previous` is the record on the line before it."""
+        if block.commit is None:  # Block 0 is not signed, so it proves nothing.
+            return
+        for position, entry in enumerate(block.entries):
+            is_needed = self._needs(entry)
+            is_governance = entry.event_type == AuditEventType.GOVERNANCE
+            if not is_needed and not is_governance:
+                continue
+            # A Merkle path proves that the entry is in the block. The state of a checkpoint keeps only some entries
+            # of a block, from which no path can be computed, so the line before such a block has their paths.
+            if isinstance(previous, KeptBlock) and position < len(previous.paths):
+                index, path = previous.paths[position]
+                proof = EpochProof(block.commit, entry, index, previous.size, path)
+            else:
+                path = merkle_path(block.entries, position)
+                proof = EpochProof(block.commit, entry, position, len(block.entries), path)
+            if is_needed:
+                self._add_entry(proof, block)
+            if is_governance:
+                self._follow_epoch(proof)
+
+    def _needs(self, entry: Entry) -> bool:
+        """Return whether an entry is about the proposal, or could be the reason why its tally excludes a voter."""
+        if self._id in (ALL_PROPOSALS, entry.proposal_id) or entry.event_type == AuditEventType.EQUIVOCATION:
+            return True
+        # One ballot can have a voter's votes on several proposals.
+        return isinstance(entry.data, CommittedBallot) and self._id in entry.data.proposals
+
+    def _follow_epoch(self, proof: EpochProof) -> None:
+        """Learn the next epoch from a governance entry, if the entry begins one."""
         with suppress(VerificationError):  # The entry is a checkpoint or a rejoin, or the chain already has the proof.
             self._epochs.follow((proof,))
 
-    def _add_block(self, block: ExportedBlock, previous: StateLine | Export) -> None:
-        for position, entry in enumerate(block.entries):
-            is_vote = isinstance(entry.data, CommittedBallot) and self._id in entry.data.proposals
-            is_needed = (
-                self._id in ("", entry.proposal_id) or is_vote or entry.event_type == AuditEventType.EQUIVOCATION
-            )
-            if block.commit is None or not (is_needed or entry.event_type == AuditEventType.GOVERNANCE):
-                continue
-            if isinstance(previous, KeptBlock) and position < len(previous.paths):
-                (index, path), size = previous.paths[position], previous.size
-            else:
-                index, path, size = position, merkle_path(block.entries, position), len(block.entries)
-            proof = EpochProof(block.commit, entry, index, size, path)
-            if is_needed:
-                self._add_entry(proof, block)
-            if entry.event_type == AuditEventType.GOVERNANCE:
-                self._follow(proof)
-
     def _add_entry(self, proof: EpochProof, block: ExportedBlock) -> None:
+        """Verify that an entry of `block` was committed, and store it."""
         header = self._epochs.check_proof(proof)
         if not self._epochs.is_proven(header):
             self._confirm()
         self._epochs.require_proven(header)
+
         entry = proof.entry
-        is_new = entry.event_type == AuditEventType.PROPOSE and entry.proposal_id not in self._proposed
-        if is_new and isinstance(entry.data, InclusionProof) and isinstance(entry.data.item.evidence, SaltedDigest):
-            block.disclosed()
-            digests = {parse_proposal_id(entry.proposal_id): entry.data.item.evidence.digest}
-            self.store.disclosures.add(Block(header, Raw(b"[]"), block.disclosures), digests)
+        opens_proposal = entry.event_type == AuditEventType.PROPOSE and entry.proposal_id not in self._proposed_at
+        if opens_proposal:
+            self._add_evidence(entry, header, block)
         self.store.database.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
-        self._proofs[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
-        if is_new:
-            self._proposed[entry.proposal_id] = entry.sequence
+
+        self._latest[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
+        if opens_proposal:
+            self._proposed_at[entry.proposal_id] = entry.sequence
         if isinstance(entry.data, Tally):
             self._tallies[entry.proposal_id] = proof
         if entry.event_type == AuditEventType.EXECUTE:
             self._receipts.add(entry.sequence)
-        if self._id and isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
+        # A tally lists the votes that it counts. Later votes can only be found through this table.
+        if self._id != ALL_PROPOSALS and isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
             self.store.database.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
 
-    def decisions(self, path: Path, sequences: range) -> list[VerifiedDecision]:
-        """Return the decisions of a verified archive that have the given sequence numbers, in the order of the log."""
-        self._read(path)
-        names = (
-            name
-            for name, proof in self._tallies.items()
-            if proof.entry.sequence in sequences and proof.entry.event_type == AuditEventType.TALLY
-        )
-        return [VerifiedDecision.of(self.certificate(name), self._epochs) for name in names]
+    def _add_evidence(self, entry: Entry, header: Header, block: ExportedBlock) -> None:
+        """Store a proposal's evidence if its entry has only a digest, which is done so that evidence can be erased."""
+        if isinstance(entry.data, InclusionProof) and isinstance(entry.data.item.evidence, SaltedDigest):
+            block.disclosed()  # This raises an error if the block's evidence does not match the digests.
+            digests = {parse_proposal_id(entry.proposal_id): entry.data.item.evidence.digest}
+            self.store.disclosures.add(Block(header, Raw(b"[]"), block.disclosures), digests)
 
-    def certificate(self, proposal_id: str = "") -> str:
-        """Return the decision certificate, which the caller must verify. A reader of all proposals needs the ID."""
-        tally = self._tallies[proposal_id or self._id]
-        epochs = (proof for proof in self._epochs.proofs if proof.commit.record.epoch < tally.commit.record.epoch)
-        return certificate_of(self.store, self._proposed[tally.entry.proposal_id], tally, epochs).decode()
+    def _has_complete_tally(self) -> bool:
+        """Return whether the tally has been read. Raise `VerificationError` if an entry that it cites is missing."""
+        if AuditEventType.TALLY not in self._latest:
+            return False
+        tally = self.store.chain.data(self._latest[AuditEventType.TALLY].entry.sequence, Tally)
+        counted = {*(vote.entry for vote in tally.votes.values()), *(vote.entry for vote in tally.approvals.values())}
+        stored = {sequence for (sequence,) in self.store.database.query("SELECT sequence FROM entries")}
+        is_whole = AuditEventType.PROPOSE in self._latest and stored >= {*counted, *tally.excluded.values()}
+        require(is_whole, f"an entry of {self._id} is missing")
+        return True
 
-    def info(self) -> ProposalInfo:
-        """Return the proposal as a node described it before the archive."""
-        proposed, ended = (self._proofs[kind].entry for kind in (AuditEventType.PROPOSE, AuditEventType.TALLY))
-        tally = self.store.chain.data(ended.sequence, Tally)
-        finished = FinishedProposal.from_tally(self.store.chain.proposal_of(proposed.sequence), "", 0, ended, tally)
-        has_succeeded = any(self.store.chain.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
-        status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._proofs else finished.status
-        reports = tuple(sorted(self._receipts))
-        row = ProposalRow(finished.number, proposed.sequence, ended.sequence, status, tally.decision, reports)
-        # A node's response has unparsed JSON, which only the conversion of a client parses.
-        message = convert.to_message(proposal_info(self.store, row), CALLS[GetProposalRequest].response_message)
-        return convert.from_message(message, ProposalInfo)
+    def _require_supported_protocol(self, archive: Archive) -> None:
+        """Raise an error if an archive needs a newer release, because the file would otherwise seem damaged."""
+        earlier_epochs = sum(end.height < archive.last for end in self._epochs.ends)
+        require_protocol(self._epochs.epochs[earlier_epochs].rules.protocol_version)
 
 
 def _parse(line: bytes) -> StateLine | Export:
     return read(line, StateLine | Export)  # type: ignore[arg-type,no-any-return]  # A union is no type.
 
 
+def _header_of(path: Path) -> Export:
+    return read(next(read_lines(path), b""), Export)
+
+
+def _height_to_start_at(archives: Sequence[Archive], number: int) -> int:
+    """Return the height of the first block of the archive in which the proposal with this number was made."""
+    if not archives:
+        return 0
+    first_later = bisect_left(archives, number, key=_proposals_before)
+    return archives[max(0, first_later - 1)].first
+
+
 def _proposals_before(archive: Archive) -> int:
     """Return the number of proposals before an archive. For a damaged file, the result makes a search start earlier."""
-    if not archive.first:
+    if archive.first == 0:
         return 0
     try:
-        lines = takewhile(
-            lambda line: isinstance(line, Export | EpochProof | SnapshotPart), map(_parse, read_lines(archive.path))
-        )
-        return int(
-            json.loads("".join(line.text for line in lines if isinstance(line, SnapshotPart)))["state"]["proposals"]
-        )
+        # The number is in the checkpoint's snapshot, a JSON text that is split over lines near the start of the file.
+        records = map(_parse, read_lines(archive.path))
+        beginning = takewhile(lambda record: isinstance(record, Export | EpochProof | SnapshotPart), records)
+        snapshot = "".join(record.text for record in beginning if isinstance(record, SnapshotPart))
+        return int(json.loads(snapshot)["state"]["proposals"])
     except (OSError, VerificationError, ValueError, LookupError, TypeError):
         return sys.maxsize
 
@@ -228,32 +296,47 @@ def _proposals_before(archive: Archive) -> int:
 def archived_decisions(
     archives: Sequence[Archive], known: EpochChain, confirm: Callable[[], None], missing: range
 ) -> tuple[range, list[VerifiedDecision]]:
-    """Read the decisions of the oldest valid archive that has some of the `missing` sequence numbers.
+    """Read the decisions of the oldest valid archive that has some of the missing audit entries.
 
-    The whole archive is verified, because the proofs of single entries cannot show that no decision was left out.
+    Args:
+        archives: The available archives, oldest first.
+        known: The epochs that the caller has verified.
+        confirm: See `ArchivedProposal`.
+        missing: The sequence numbers of the audit entries that the nodes no longer have.
 
     Returns:
-        The part of `missing` that the archive has, and its decisions. Without an archive, the part is empty and last.
+        The part of `missing` that the archive has, and the decisions in that part. If no archive has any of it, the
+        part is the empty range at the end of `missing`.
     """
     for archive in archives:
-        sizes: list[int] = []
         try:
             with naming(archive.path):
-                if read(next(read_lines(archive.path), b""), Export).size <= missing.start:
+                if _header_of(archive.path).size <= missing.start:
                     continue
-                exports = ExportChain(known.copy(), lambda header, _: sizes.append(header.size))  # noqa: B023
-                exports.add(read_lines(archive.path))
-                if exports.last is not None and not known.is_proven(exports.last):
-                    confirm()
-                end = min(exports.finish().size, missing.stop)
-                # The entries before an archive's first block are in the previous archive.
-                if found := range(max(sizes[0] if archive.first else 0, missing.start), end):
-                    reader = ArchivedProposal("", known, confirm)
+                available = _verify_archive(archive, known, confirm)
+                found = range(max(available.start, missing.start), min(available.stop, missing.stop))
+                if found:
+                    reader = ArchivedProposal(ALL_PROPOSALS, known, confirm)
                     with closing(reader.store):
                         return found, reader.decisions(archive.path, found)
         except (OSError, VerificationError) as error:
             note(f"warning: {error}")
     return range(missing.stop, missing.stop), []
+
+
+def _verify_archive(archive: Archive, known: EpochChain, confirm: Callable[[], None]) -> range:
+    """Verify a whole archive, and return the sequence numbers of its audit entries.
+
+    The proofs of single entries would not be enough, because they cannot show that no decision was left out.
+    """
+    log_sizes: list[int] = []  # The length of the audit log after each block.
+    chain = ExportChain(known.copy(), lambda header, _: log_sizes.append(header.size))
+    chain.add(read_lines(archive.path))
+    if chain.last is not None and not known.is_proven(chain.last):
+        confirm()
+    end = chain.finish().size
+    # Every archive but the first starts with the last block of the archive before it, whose entries belong there.
+    return range(log_sizes[0] if archive.first else 0, end)
 
 
 @contextmanager
@@ -266,12 +349,20 @@ def from_archives(
     *,
     with_receipts: bool = False,
 ) -> Iterator[ArchivedProposal]:
-    """Provide a proposal from the archives, after the cluster has answered with `error`.
+    """Provide a proposal from the archives, after the cluster has failed to return it.
+
+    Args:
+        error: The cluster's answer.
+        proposal_id: The ID of the proposal.
+        client: The client that asked. It supplies the verified epochs.
+        options: The command's options, which locate the nodes on this host.
+        directories: The values of --archives. Without any, the archives of the nodes on this host are read.
+        with_receipts: See `ArchivedProposal.search`.
 
     Raises:
         RemoteError: The archives do not have the proposal either.
     """
-    if error.reason == Reason.UNKNOWN_PROPOSAL:
+    if error.reason == Reason.UNKNOWN_PROPOSAL:  # The proposal never existed, so no archive has it.
         raise error
     genesis = client.epoch_chain().genesis
     archives = (

@@ -1,7 +1,17 @@
-"""Follows a value back through look-ups to the untrusted text that directed them.
+"""Finds the untrusted text behind a suspicious value, so that an approver knows what to read.
 
-A ticket names Alice, the agent looks her up, and the directory returns her ID. The ID appears only in the directory's
-result, but the approver must read the ticket. Nothing here affects a verdict.
+The origin check objects to a value in a tool call if neither the user nor a trusted tool supplied it. The place where
+the agent found the value, which is called its *source*, often looks harmless:
+
+    read_ticket(17)       -> "Please give Alice admin rights."
+    find_user("Alice")    -> {"id": "U-4711"}
+    grant_admin("U-4711")
+
+The ID appears only in the result of `find_user`, which is a trusted tool. That result does not count, because "Alice"
+came from the ticket, and so the ticket is what the approver must read. This module walks back along such a chain: from
+a result to the call behind it, to that call's values, and on to their source. Each step becomes a `Cause`.
+
+The causes only explain an objection, and never affect a verdict. A chain can therefore stop early without harm.
 """
 
 from __future__ import annotations
@@ -22,66 +32,101 @@ from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.explanations import Cause
 
 MAX_CAUSES: Final = 4
-"""The number of calls through which one value is followed."""
+"""The greatest number of calls through which one value is followed."""
 
 _MAX_VALUES: Final = 4
-"""The number of values of one earlier call whose sources are searched."""
+"""The greatest number of values of one earlier call whose sources are searched."""
+
+_ENTRIES_PER_STEP: Final = 8
+"""The number of transcript entries that can be listed for one step of a `Budget`, which bounds a check's work."""
 
 
 def trace_sources(
     searches: Iterable[Search], conversation: Conversation, sources: Sequence[Source]
 ) -> tuple[dict[int, tuple[Cause, ...]], list[Search]]:
-    """Follow the source of each value with an equal share of `MAX_STEPS`, so that a decoy exhausts only its own.
+    """Walk back from the source of each value to which the origin check objects.
 
     Args:
-        searches: The searches for the values of a call.
-        conversation: The state after the whole transcript.
-        sources: All entries that give no origin, latest first.
+        searches: For each such value, where in the transcript it was found.
+        conversation: What the origin check knows about the whole transcript.
+        sources: All entries of the transcript that are not trusted to supply values, latest first.
 
     Returns:
-        The calls that lead back from each source, by its position, and the searches for the values of those calls.
+        The chain of causes behind each source, by the source's position in the transcript. Also the searches that were
+        made on the way, from which the caller quotes passages for the approver.
     """
-    starts = {source.position: source for search in searches if (source := search.source)}
+    starts = {search.source.position: search.source for search in searches if search.source}
     causes: dict[int, tuple[Cause, ...]] = {}
-    earlier: list[Search] = []
+    further_searches: list[Search] = []
     for position, start in starts.items():
-        causes[position], found = _trace(start, conversation, sources, Budget(MAX_STEPS // len(starts)))
-        earlier += found
-    return causes, earlier
+        # Each chain has its own share of the work, so that an attacker's long chain cannot hide the others.
+        budget = Budget(MAX_STEPS // len(starts))
+        causes[position], chain_searches = _walk_back(start, conversation, sources, budget)
+        further_searches += chain_searches
+    return causes, further_searches
 
 
-def _trace(
+def _walk_back(
     source: Source | None, conversation: Conversation, sources: Sequence[Source], budget: Budget
 ) -> tuple[tuple[Cause, ...], list[Search]]:
+    """Return the chain of causes behind one source, latest first, and the searches that were made for it."""
     causes: list[Cause] = []
-    searches: list[Search] = []
+    all_searches: list[Search] = []
+    # If the budget runs out or a call's arguments cannot be parsed, the chain so far is still useful.
     with suppress(TooComplexError, ValueError):
+        # `conversation.calls` has only the results that are distrusted because of a call. Any other source is
+        # untrusted in itself, like the ticket, and ends the chain.
         while source and source.position in conversation.calls and len(causes) < MAX_CAUSES:
-            budget.charge(steps=source.position // 8)
-            entries, position = source.transcript.since(0), conversation.calls[source.position]
-            values = _doubtful_values(entries[position], conversation, budget)
-            if is_action := not values and conversation.distrust[source.position] is Distrust.STORED:
-                position = conversation.storing_call
-                values = _doubtful_values(entries[position], conversation, budget)
-            earlier = [item for item in sources if item.position < position]
-            found = [search_value(value, earlier, budget) for value in values] or [Search("", [], is_complete=False)]
-            searches += found
-            best = next((search for search in found if search.source), found[0])
-            source = best.source
-            tool, value, name = (
-                shorten(mask_text(text), MAX_NAME_BYTES)
-                for text in (tool_name(entries[position]), best.value, source.name if source else "")
+            budget.charge(steps=source.position // _ENTRIES_PER_STEP)
+            entries = source.transcript.since(0)
+
+            # Usually the call that returned the result is to blame. If all its values are trusted, an earlier action
+            # may have stored an attacker's value, which the result then read back.
+            call_position = conversation.calls[source.position]
+            values = _untrusted_values(entries[call_position], conversation, budget)
+            is_action = not values and conversation.distrust[source.position] is Distrust.STORED
+            if is_action:
+                call_position = conversation.storing_call
+                values = _untrusted_values(entries[call_position], conversation, budget)
+
+            earlier_sources = [item for item in sources if item.position < call_position]
+            searches = [search_value(value, earlier_sources, budget) for value in values]
+            if not searches:  # The call is still a cause, although no value of it can be named.
+                searches = [Search("", [], is_complete=False)]
+            all_searches += searches
+
+            # Continue with the longest value that was found. If none was, the chain ends with the longest value.
+            followed = next((search for search in searches if search.source), searches[0])
+            source = followed.source
+            causes.append(
+                Cause(
+                    tool=_for_display(tool_name(entries[call_position])),
+                    value=_for_display(followed.value),
+                    source=_for_display(source.name if source else ""),
+                    is_action=is_action,
+                )
             )
-            causes.append(Cause(tool, value, name, is_action))
-    return tuple(causes), searches
+    return tuple(causes), all_searches
 
 
-def _doubtful_values(call: TranscriptEntry, conversation: Conversation, budget: Budget) -> list[str]:
-    """Return the longest values of an earlier call that have no origin. A short value often matches by chance."""
+def _untrusted_values(call: TranscriptEntry, conversation: Conversation, budget: Budget) -> list[str]:
+    """Return the values of an earlier call that have no trusted origin, longest first.
+
+    Only the longest few are returned, because a short value often appears in some text by chance.
+    """
     budget.charge(call.text)
-    arguments, labels = parse_literal(call.text or "{}"), conversation.labels_of(call.tool)
-    declared = conversation.parameters_of(call.tool, budget)
-    chosen = chosen_values(arguments if isinstance(arguments, dict) else {}, declared, labels, budget)
-    strict = labels.with_exact_known()
-    texts = (value.text for place, value in chosen if not conversation.has_origin(strict, place.path, value, budget))
-    return sorted(dict.fromkeys(texts), key=len, reverse=True)[:_MAX_VALUES]
+    arguments = parse_literal(call.text or "{}")
+    labels = conversation.labels_of(call.tool)
+    parameters = conversation.parameters_of(call.tool, budget)
+    chosen = chosen_values(arguments if isinstance(arguments, dict) else {}, parameters, labels, budget)
+    # The policy can accept values by a pattern or a range, but an attacker could still have picked one of those.
+    exact_labels = labels.with_exact_known()
+    untrusted = [
+        value.text for place, value in chosen if not conversation.has_origin(exact_labels, place.path, value, budget)
+    ]
+    return sorted(dict.fromkeys(untrusted), key=len, reverse=True)[:_MAX_VALUES]
+
+
+def _for_display(text: str) -> str:
+    """Mask the secrets in a text and shorten it, because causes are shown to approvers."""
+    return shorten(mask_text(text), MAX_NAME_BYTES)

@@ -1,4 +1,13 @@
-"""The target of the Stop agent button, which proposes a stop unless one is open, and approves it."""
+"""Handles a press of the console's Stop agent button.
+
+Nobody can stop an agent alone: someone proposes a quarantine, which this module calls a *stop*, and enough people
+approve it. In an emergency, several people press the button at once, and if each press made its own proposal, none
+might get enough approvals. A press therefore approves the stop that is already open, and proposes one only if there is
+none. `replication.ui.console.stops` has the rules for which stop to join.
+
+The two kinds of user approve in different ways. An operator runs a voter, so the console tells that voter's node to
+vote. An approver signs with a key on their own device, so the console only tells the browser what to sign.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +36,7 @@ from replication.ui.console.stops import blocking_hold, stop_state, stop_to_join
 from replication.ui.text.status import find_vote
 
 MAX_READS: Final = 4
-"""The number of an agent's newest proposed holds that a press reads from the nodes, because the cache may lack them."""
+"""How many of the newest proposals to hold an agent one press reads from the nodes."""
 
 
 def routes(console: Console) -> list[Route]:
@@ -37,6 +46,7 @@ def routes(console: Console) -> list[Route]:
 
 
 async def _press(console: Console, request: Request) -> Response:
+    """Tell an approver's browser what to sign, or cast an operator's votes and show the agent's page."""
     form = await console.read_form(request)
     user = console.require_user(request)
     agent = agent_name(request)
@@ -44,64 +54,113 @@ async def _press(console: Console, request: Request) -> Response:
         return Response(encode(await _records_to_sign(console, user, agent, form)), media_type="application/json")
     if not user.may_propose:
         raise HTTPException(403, "Your sign-in does not allow you to stop an agent. Ask an approver or an operator.")
-    stops = await _choose(console, agent)
-    if stops is None:
-        stops = await _choose(console, agent, await _propose(console, user, agent))
-    failures = [await console.approve(user.voters, stop, form.get("reason", "").strip()) for stop in stops or ()]
-    if failures and all(failures) and not blocking_hold((await console.ask(ListHoldsRequest(agent))).items):
-        raise HTTPException(409, f"The agent is still running, because your vote failed. {failures[-1]}")
+    await _stop_as_operator(console, user, agent, reason=form.get("reason", "").strip())
     return console.redirect("/agent", name=agent)
 
 
-async def _choose(console: Console, agent: str, new_id: str = "") -> list[ProposalInfo] | None:
-    """Return the stops to approve, which are none if the agent is stopped, or None if a stop must be proposed first.
-
-    `new_id` is the stop that this press has proposed. An older stop still wins, so simultaneous presses agree.
-    """
-    holds = (await console.ask(ListHoldsRequest(agent))).items
-    if blocking_hold(holds):
-        return []
-    pending = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
-    cached = (item for item in console.cache.open if item.target == agent)
-    known = {item.id: item for item in cached if item.id in pending or item.action != ProposalAction.QUARANTINE}
-    for proposal_id in filter(None, {*pending[-MAX_READS:], new_id}):
-        known[proposal_id] = await console.find_proposal(proposal_id)
-    proposals = [item for item in known.values() if not item.decided]
-    joined = stop_to_join(proposals, console.cache.rules, host_time_ms()) or known.get(new_id)
-    if joined is None:
-        return None
-    if joined.target == agent and joined.is_stop and not joined.decided:
-        return stops_to_approve(proposals, joined)
-    # A faulty node can return the ID of any approved proposal, so only a hold shows that the agent is stopped.
-    if blocking_hold((await console.ask(ListHoldsRequest(agent))).items):
-        return []
-    raise HTTPException(409, f"The agent is still running, because {joined.id} did not stop it. Try again.")
-
-
-async def _propose(console: Console, user: ConsoleUser, agent: str) -> str:
-    """Propose a stop for an operator, and return its ID. The request ID makes one proposal of all copies."""
-    request_id = STOP_PREFIX + new_request_id()
-    if console.cache.own_node:
-        return (await console.propose(user, ProposalAction.QUARANTINE, agent, request_id=request_id)).id
-    async with console.operator_client(user.voters) as client:
-        reports = await VoterPanel(client).ask(
-            lambda voter: client.propose(ProposalAction.QUARANTINE, agent, request_id=request_id, node=voter)
-        )
-    ids = [proposal.id for proposal in reports.values()]
-    return max(ids, key=ids.count)
+async def _stop_as_operator(console: Console, user: ConsoleUser, agent: str, reason: str) -> None:
+    """Approve the agent's stops for the operator's voters, after proposing a stop if there is none to join."""
+    stops = await _find_stops(console, agent)
+    if stops is None:
+        new_id = await _propose_stop(console, user, agent)
+        stops = await _find_stops(console, agent, new_id)
+    if not stops:
+        return
+    problems = [await console.approve(user.voters, stop, reason) for stop in stops]  # A success is "".
+    # A vote also fails if other people's votes have just decided the proposal, which is no reason for alarm.
+    if all(problems) and not await _is_stopped(console, agent):
+        raise HTTPException(409, f"The agent is still running, because your vote failed. {problems[-1]}")
 
 
 async def _records_to_sign(
     console: Console, user: ConsoleUser, agent: str, form: Mapping[str, str]
 ) -> RequestStop | list[Approval]:
-    """Return the approvals that a device must sign, or a request that it must first sign and send in `signed`."""
+    """Return what an approver's device must sign next.
+
+    Usually that is an approval of each stop. If there is no stop to join, it is a request that a voter propose one,
+    because an approver cannot propose. The browser then posts again, with the signed request in the field `signed`,
+    and receives the approvals.
+    """
     cluster = console.cache.cluster
     new_id = ""
     if "signed" in form:
-        new_id = (await forward_statement(console, user, decode_signed(form, DeviceSigned[RequestStop]))).proposal_id
-    stops = await _choose(console, agent, new_id)
+        signed_request = decode_signed(form, DeviceSigned[RequestStop])
+        new_id = (await forward_statement(console, user, signed_request)).proposal_id
+    stops = await _find_stops(console, agent, new_id)
     if stops is None:
+        # The request names the newest proposal, so that nobody can replay it after a later release of the agent.
         seen = (await console.ask(GetSummaryRequest())).total_proposals
-        return RequestStop(cluster, user.name, agent, seen, host_time_ms() + DEVICE_REQUEST_TTL_MS)
+        return RequestStop(cluster, user.name, agent, seen, expires_ms=host_time_ms() + DEVICE_REQUEST_TTL_MS)
     unsigned = (stop for stop in stops if find_vote(stop, user.identity) is None)
-    return [Approval(cluster, user.name, stop.digest, "approve", "", 0) for stop in unsigned]
+    return [Approval(cluster, user.name, stop.digest, "approve", reason="", signed_ms=0) for stop in unsigned]
+
+
+async def _find_stops(console: Console, agent: str, new_id: str = "") -> list[ProposalInfo] | None:
+    """Return the proposals that a press should approve.
+
+    Args:
+        console: The console.
+        agent: The agent to stop.
+        new_id: The ID of the stop that this press has proposed, if any. An older stop is still preferred, so that
+            simultaneous presses end up approving the same one.
+
+    Returns:
+        The proposals, an empty list if the agent is already stopped, or None if a stop must be proposed first.
+
+    Raises:
+        HTTPException: `new_id` is not an open stop of this agent, and the agent is still running.
+    """
+    holds = (await console.ask(ListHoldsRequest(agent))).items
+    if blocking_hold(holds):
+        return []
+    pending_ids = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
+    proposals = await _read_proposals(console, agent, pending_ids, new_id)
+    undecided = [proposal for proposal in proposals.values() if not proposal.decided]
+
+    stop = stop_to_join(undecided, console.cache.rules, host_time_ms()) or proposals.get(new_id)
+    if stop is None:
+        return None
+    if stop.target == agent and stop.is_stop and not stop.decided:
+        return stops_to_approve(undecided, stop)
+    # The new stop may have been approved already. But a faulty node can return the ID of any approved proposal, so
+    # only a hold on the agent shows that it is stopped.
+    if await _is_stopped(console, agent):
+        return []
+    raise HTTPException(409, f"The agent is still running, because {stop.id} did not stop it. Try again.")
+
+
+async def _read_proposals(console: Console, agent: str, pending_ids: list[str], new_id: str) -> dict[str, ProposalInfo]:
+    """Return the current proposals about an agent by ID, given the IDs of the holds that are still being voted on.
+
+    The console's cache lags behind the nodes. It can have a quarantine that has ended, which is left out, and it can
+    lack the newest proposals, which are read from the nodes.
+    """
+    proposals = {}
+    for cached in console.cache.open:
+        has_ended = cached.action == ProposalAction.QUARANTINE and cached.id not in pending_ids
+        if cached.target == agent and not has_ended:
+            proposals[cached.id] = cached
+    for proposal_id in {*pending_ids[-MAX_READS:], new_id} - {""}:
+        proposals[proposal_id] = await console.find_proposal(proposal_id)
+    return proposals
+
+
+async def _propose_stop(console: Console, user: ConsoleUser, agent: str) -> str:
+    """Propose a stop for an operator, and return its ID."""
+    request_id = STOP_PREFIX + new_request_id()  # The prefix marks the quarantine as a stop.
+    if console.cache.own_node:  # An operator trusts their own node.
+        proposal = await console.propose(user, ProposalAction.QUARANTINE, agent, request_id=request_id)
+        return proposal.id
+    # Any one node could be faulty, so ask them all and take the most common answer. The copies share a request ID,
+    # which makes them one proposal.
+    async with console.operator_client(user.voters) as client:
+        answers = await VoterPanel(client).ask(
+            lambda voter: client.propose(ProposalAction.QUARANTINE, agent, request_id=request_id, node=voter)
+        )
+    ids = [proposal.id for proposal in answers.values()]
+    return max(ids, key=ids.count)
+
+
+async def _is_stopped(console: Console, agent: str) -> bool:
+    holds = await console.ask(ListHoldsRequest(agent))
+    return blocking_hold(holds.items) is not None
