@@ -5,6 +5,7 @@
 * `listener`, `http`, `http_client`: listening sockets, the HTTP server, and requests to untrusted servers.
 * `limits`: the bounds on which several packages must agree.
 * `ratelimit`, `turns`: a rate limiter, a fair queue and round-robin ordering.
+* `bounded`, `lazy`: dictionaries that keep only their newest items, and imports on first use.
 * `tasks`: the starting and canceling of background tasks.
 * `logs`, `metrics`: log formatting, and the declaration of metrics.
 * `addresses`, `names`, `times`: the syntax of addresses, identifiers and times.

@@ -40,8 +40,10 @@ May import: `api`, `protocol`, `consensus`.
 
 from __future__ import annotations
 
-from importlib import import_module
+from functools import partial
 from typing import TYPE_CHECKING
+
+from replication._util.lazy import import_name
 
 if TYPE_CHECKING:
     from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
@@ -59,14 +61,8 @@ _MODULES = {
     "TranscriptEntry": "agent_consensus.formats.transcripts",
     "mask_text": "replication.protocol.schema.secrets",
 }
-
-
-def _load(name: str) -> object:
-    """Import a public name on first use, so that reading a node's settings does not load the CEL engine."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_MODULES[name]), name)
+"""The module of each name. They are imported on first use, so that reading a node's settings does not load CEL."""
 
 
 if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelled name.
-    __getattr__ = _load
+    __getattr__ = partial(import_name, __name__, _MODULES)

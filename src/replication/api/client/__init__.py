@@ -17,8 +17,10 @@ Names are imported on first use, so that importing this package does not load gR
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from replication._util.lazy import import_name
 
 if TYPE_CHECKING:
     from replication.api.client.async_client import AsyncClient, new_request_id
@@ -44,10 +46,22 @@ __all__ = [
     "wait_until_settled",
 ]
 
+_MODULES: Final = {
+    "AsyncClient": ".async_client",
+    "Client": ".sync_client",
+    "ClientConfig": ".config",
+    "ClusterOverview": ".status",
+    "ClusterSession": ".session",
+    "Endpoint": ".config",
+    "call_id": ".transport",
+    "connect": ".session",
+    "merge": ".status",
+    "new_request_id": ".async_client",
+    "resolve": ".config",
+    "wait_until_ready": ".status",
+    "wait_until_settled": ".status",
+}
+"""The module that defines each lazily imported name."""
 
-def __getattr__(name: str) -> object:
-    for module in ("config", "transport", "async_client", "sync_client", "status", "session"):
-        namespace = vars(import_module(f"{__name__}.{module}")) if name in __all__ else {}
-        if name in namespace:
-            return namespace[name]
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelled name.
+    __getattr__ = partial(import_name, __name__, _MODULES)

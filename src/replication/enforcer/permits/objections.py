@@ -11,6 +11,7 @@ import logging
 from collections import Counter, OrderedDict
 from typing import Final
 
+from replication._util.bounded import remember
 from replication._util.logs import LimitedLog
 from replication.protocol.schema.tool_calls.permits import PermitRequest, PermitVerdict, VerdictValue
 
@@ -45,9 +46,7 @@ class OutvotedObjections:
 
     def allowed(self, request: PermitRequest, missing: set[str]) -> None:
         """Note that a quorum has allowed a call before the voters in `missing` responded."""
-        self._allowed[request.digest] = request.subject, set(missing)
-        if len(self._allowed) > MAX_ALLOWED_CALLS:
-            self._allowed.popitem(last=False)
+        remember(self._allowed, request.digest, (request.subject, set(missing)), MAX_ALLOWED_CALLS)
 
     def is_late_objection(self, voter: str, verdict: PermitVerdict) -> bool:
         """Return whether a verdict is a voter's first objection to a call that was allowed without that voter."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from replication._util.bounded import remember
 from replication.protocol.crypto.keys import Signer
 from replication.protocol.ordering.messages import require_signed
 from replication.protocol.schema.blocks import Commit, HeadAttestation, Header
@@ -81,9 +82,8 @@ class Freshness:
         if record in kept or (self._newest is not None and _rank(record) <= _rank(self._newest.record)):
             return
         require_signed(statement, sender, self._cluster, self._epoch)
-        kept[record] = statement.signature
-        if len(kept) > self._kept_per_voter:  # A voter can evict only its own attestations.
-            del kept[next(iter(kept))]
+        # A voter can evict only its own attestations.
+        remember(kept, record, statement.signature, self._kept_per_voter)
         signatures = {voter: signed[record] for voter, signed in self._signatures.items() if record in signed}
         if len(signatures) >= self._epoch.quorum:
             self._newest = QuorumCertificate(record, signatures)

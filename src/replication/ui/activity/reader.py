@@ -22,6 +22,7 @@ from statistics import median_low
 from typing import Final
 
 from agent_consensus.formats.canonical import MAX_INTEGER
+from replication._util.bounded import remember
 from replication._util.plural import pluralize
 from replication.api.messages.tool_calls.verdicts import CallKey, ListVerdictsRequest, VerdictPage
 from replication.errors import ResponseError
@@ -191,9 +192,7 @@ class CallReader:
                 self._unconfirmed[voter] += 1
             elif is_beyond:
                 cursor.time_ms = item.call.logged_ms
-            cursor.emitted[fingerprint(item.call.subject)] = item.call.outcome.rank
-            if len(cursor.emitted) > MAX_REMEMBERED:
-                del cursor.emitted[next(iter(cursor.emitted))]
+            remember(cursor.emitted, fingerprint(item.call.subject), item.call.outcome.rank, MAX_REMEMBERED)
             self._advance(voter)
             self._skip(must_settle)
             yield item, counts

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
+from replication._util.bounded import remember
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.tasks import keep, wait_at_most
 from replication._util.times import host_time_ms
@@ -277,7 +278,7 @@ class ConsoleCache:
                     return
                 calls[proposal.digest] = proposal
                 if not proposal.decided or _is_recent(proposal):
-                    _remember(self._calls, proposal.digest, proposal)
+                    remember(self._calls, proposal.digest, proposal, MAX_REMEMBERED)
 
     def _forget_old_calls(self) -> None:
         """Drop the arguments of decided calls long before the nodes can erase them."""
@@ -293,7 +294,7 @@ class ConsoleCache:
     ) -> SubmittedVote:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
-        _remember(self._submitted_votes, proposal.digest, vote)
+        remember(self._submitted_votes, proposal.digest, vote, MAX_REMEMBERED)
         tasks = [self.start(self._cast(proposal, voter, vote, reason)) for voter in voters]
         await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
         return vote
@@ -404,13 +405,6 @@ class ConsoleCache:
 
 def _audit_sizes(statuses: Mapping[str, ClusterStatus]) -> dict[str, int]:
     return {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
-
-
-def _remember(table: dict[str, T], key: str, value: T) -> None:
-    """Add an item to a table, and drop the oldest item if the table is full."""
-    table[key] = value
-    if len(table) > MAX_REMEMBERED:
-        del table[next(iter(table))]
 
 
 def _membership(epoch: Epoch) -> Membership:

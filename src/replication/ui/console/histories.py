@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from replication._util.bounded import remember
 from replication._util.tasks import keep
 from replication.api.client import AsyncClient
 from replication.api.messages.voting import ProposalInfo
@@ -48,9 +49,8 @@ class Histories:
         """Return one sentence for each pair of an argument and a value in a tool call."""
         key = proposal.digest, hash(tuple(values))  # The values themselves must not outlive erased evidence.
         known = self._entries.pop(key, None)
-        entry = self._entries[key] = known or _CachedHistory([NOT_READ] * len(values))
-        if len(self._entries) > MAX_PROPOSALS:
-            del self._entries[next(iter(self._entries))]
+        entry = known or _CachedHistory([NOT_READ] * len(values))
+        remember(self._entries, key, entry, MAX_PROPOSALS)
         if values and time.monotonic() - entry.read_at > REFRESH_SECONDS and len(self.tasks) < MAX_READS:
             entry.read_at = time.monotonic()
             task = keep(self.tasks, asyncio.create_task(self._read(proposal, values, entry)))

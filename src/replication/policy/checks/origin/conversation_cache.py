@@ -6,6 +6,7 @@ from collections import Counter, OrderedDict, defaultdict
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
+from replication._util.bounded import remember
 from replication.policy.checks.budget import InlineBudget, NeedsWorkerError
 from replication.policy.checks.labels import Labeling
 from replication.policy.checks.origin.conversation import Conversation, reading_steps
@@ -89,9 +90,7 @@ class ConversationCache:
             # The state is lost, so each later call would repeat the same work in vain. A lack of steps is not
             # remembered, because the node reduces the steps only for a moment.
             if inline is not None and inline.is_late():
-                self._abandoned[owner, transcript.head] = None
-            if len(self._abandoned) > MAX_ABANDONED:
-                self._abandoned.popitem(last=False)
+                remember(self._abandoned, (owner, transcript.head), None, MAX_ABANDONED)
             raise
         if transcript:
             self._put(owner, transcript.head, conversation)
