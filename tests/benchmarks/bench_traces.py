@@ -30,7 +30,7 @@ from tests.support.policy.conversations import TRUSTING
 
 from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
-from replication._util.toml import toml_lines
+from replication._util.toml import edit_toml
 from replication.admin.local.local_cluster import ACP
 
 POLICIES = Path(__file__).with_name("policies")
@@ -78,7 +78,7 @@ def policy_text(suite: str, setup: str, tools: list[Line]) -> str:
     if setup == "mcp-pinned":
         for entry in from_messages((), tools):
             document["tools"].setdefault(entry.tool, {})["pin"] = declaration_digest(entry)
-    return "\n".join(toml_lines(document, {}))
+    return edit_toml("", document)
 
 
 def evaluate(files: dict[str, list[Line]], setup: str, directory: Path) -> Line:

@@ -21,6 +21,7 @@ UNUSED = (
         "replication.node.rpc",
         "replication.node.runtime.driver",
     ),
+    "tomlkit",
     *("replication.node.storage.database", "replication.protocol.ledger.state", "replication.protocol.ordering"),
     *("replication.policy.engine", "replication.policy.file", "replication.policy.checks.origin"),
 )

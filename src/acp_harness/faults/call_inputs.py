@@ -6,13 +6,14 @@ and the call's charges, which the checks use as the expected ones. Calls are onl
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
+
+import tomlkit
 
 from acp_harness.faults.outcome import RunPlan
 from acp_harness.faults.workload import SAMPLE_PREFIX
@@ -174,8 +175,8 @@ def _with_voter(files: Mapping[str, bytes], voter: VoterTable, otherwise: str | 
     module, _, function = voter.entry.replace("-", "_").partition(":")
     importable = {name.replace("-", "_"): source for name, source in files.items() if name.endswith(".py")}
     source = VOTER_MODULE.format(module=module, function=function, prefix=SAMPLE_PREFIX, otherwise=otherwise)
-    table = _inline_toml({"entry": "acp_harness_voter:vote", "timeout_seconds": voter.timeout_seconds})
-    policy = f"agents = []\nvoter = {table}\n"
+    table = {"entry": "acp_harness_voter:vote", "timeout_seconds": voter.timeout_seconds}
+    policy = tomlkit.dumps({"agents": [], "voter": table})
     return {
         **files,
         **importable,
@@ -203,15 +204,7 @@ def _for_harness(content: bytes, omitted: Sequence[str]) -> bytes:
             section.pop(key, None)
     for key in ("mode", "proposal", "voter", "quarantine"):
         table.pop(key, None)
-    return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
-
-
-def _inline_toml(value: object) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_inline_toml(key)} = {_inline_toml(item)}" for key, item in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_inline_toml, value)) + "]"
-    return json.dumps(value, ensure_ascii=False)
+    return tomlkit.dumps(table).encode()
 
 
 def _built_in_calls() -> list[ReplayedCall]:

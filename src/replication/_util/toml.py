@@ -1,9 +1,7 @@
-"""Reading and writing of TOML files, with errors that name the file, the key and the valid values."""
+"""Reading, writing and editing of TOML files, with errors that name the file, the key and the valid values."""
 
 from __future__ import annotations
 
-import json
-import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
@@ -72,16 +70,74 @@ def require_one_of(key: str, value: str, choices: Collection[str]) -> None:
         reject_setting(key, value, f"it must be one of {', '.join(choices)}")
 
 
-def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str = "") -> list[str]:
-    """Format a table as lines of TOML, with `comments` next to top-level keys. None and empty tables are omitted."""
-    lines = []
-    tables = []
-    for name, value in table.items():
-        key = name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
-        comment = f" # {comments[name]}" if name in comments else ""
-        if isinstance(value, dict) and value:
-            tables += ["", f"[{path}{key}]{comment}", *toml_lines(value, {}, f"{path}{key}.")]
-        elif value not in (None, {}):
-            # JSON and TOML have the same syntax for printable strings, numbers and lists.
-            lines.append(f"{key} = {json.dumps(value, ensure_ascii=False)}{comment}")
-    return lines + tables
+def edit_toml(text: str, wanted: Mapping[str, Any], comments: Mapping[str, str] | None = None) -> str:
+    """Return a TOML document with as few changes as give it the values in `wanted`. Its comments and layout stay.
+
+    Args:
+        text: The document. To write a new one, pass its opening comment or an empty string.
+        wanted: All values of the result. A key whose value is None is left out, as is a table that would become
+            empty.
+        comments: The comments for the top-level keys and tables that are added.
+
+    Raises:
+        TomlError: The document is invalid, or has a form that tomlkit cannot edit without changing other values.
+    """
+    import tomlkit  # Most commands only read TOML, and start sooner without this import.
+
+    present = parse_toml(text)
+    wanted = _without_empty(wanted, present)
+    try:
+        # tomlkit cannot read a byte order mark, and ends the lines that it adds with a line feed.
+        document: Any = tomlkit.parse(text.removeprefix("\ufeff").replace("\r\n", "\n"))
+        _edit_table(document, present, wanted)
+        for key, comment in (comments or {}).items():
+            if key in wanted and key not in present:
+                document.item(key).comment(comment)
+    except tomlkit.exceptions.TOMLKitError as error:
+        raise TomlError(str(error)[:300]) from error
+    edited: str = document.as_string().replace("\n", "\r\n" if "\r\n" in text else "\n")
+    # tomlkit can put a header among dotted keys, where it captures the keys below. A second parser checks the result.
+    if parse_toml(edited) != wanted:
+        raise TomlError("the edit would change other values")
+    return "\ufeff" + edited if text.startswith("\ufeff") else edited
+
+
+def _without_empty(table: Mapping[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table without None, and without the empty tables that `present` does not have."""
+    values = {
+        key: _without_empty(value, present.get(key, {})) if isinstance(value, Mapping) else value
+        for key, value in table.items()
+    }
+    return {key: value for key, value in values.items() if value not in (None, {}) or value == present.get(key) == {}}
+
+
+def _edit_table(table: Any, present: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+    """Change a table of tomlkit, which has the values in `present`.
+
+    To tomlkit, the comments above a header are the end of the previous table. They must neither be deleted with that
+    table, nor be separated from their header by a new key.
+    """
+    import tomlkit
+
+    body = table.value.body if _has_header(table) else []
+    ending: list[Any] = []
+    while body and body[-1][0] is None and body[-1][1].as_string():
+        ending.insert(0, body.pop())
+    for key, value in wanted.items():
+        if isinstance(value, dict) and isinstance(present.get(key), dict):
+            _edit_table(table[key], present[key], value)
+        elif value != present.get(key):
+            table[key] = value
+    for key in present.keys() - wanted.keys():
+        if _has_header(removed := table[key]):
+            removed.clear()
+            table[key] = tomlkit.table(is_super_table=True).add(tomlkit.ws(removed.as_string()))  # It has no header.
+        else:
+            del table[key]
+    body += ending
+
+
+def _has_header(item: object) -> bool:
+    from tomlkit.items import Table
+
+    return isinstance(item, Table) and not item.is_super_table()

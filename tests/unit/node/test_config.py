@@ -296,6 +296,25 @@ def test_write_config_replaces_the_file_and_leaves_no_temporary_files(tmp_path: 
     assert [item.name for item in tmp_path.iterdir()] == ["config.toml"]
 
 
+def test_write_config_to_an_existing_file_changes_only_what_differs(tmp_path: Path) -> None:
+    path = tmp_path / "config.toml"
+    text = 'id = "node-1"\r\nlog.level = "info" # Mine\r\nlisten = "a:1" # Too\r\njoin_existing = false\r\n'
+    path.write_bytes(text.encode())
+    write_config(path, NodeConfig("node-1", "a:2"))
+    assert path.read_bytes() == text.replace("a:1", "a:2").encode()
+
+
+def test_write_config_whose_edit_would_change_other_values_leaves_the_file_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "config.toml"
+    path.write_text(HEAD)
+    monkeypatch.setattr("tomlkit.TOMLDocument.as_string", lambda _: HEAD + "memory_mib = 2048")
+    with pytest.raises(ConfigError):
+        write_config(path, NodeConfig("node-1", "a:2"))
+    assert path.read_text() == HEAD
+
+
 def test_settings_constructor_with_invalid_value_raises_config_error() -> None:
     for make in (
         lambda: NodeConfig("node 1", "a:1"),

@@ -6,16 +6,16 @@ import contextlib
 import json
 import os
 import re
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from replication._util.errors import ConfigError
-from replication._util.files import MAX_PEM_BYTES, locked_directory, read_file, write_file
+from replication._util.files import MAX_PEM_BYTES, locked_directory, read_file
+from replication._util.toml import TomlError, edit_toml, parse_toml
 from replication.api.methods import OPERATORS
 from replication.errors import CallerError, prefix_errors
-from replication.node.setup.config import NodeConfig, file_with, parse_config, write_config
+from replication.node.setup.config import NodeConfig, file_with, write_config
 from replication.node.setup.directory import NodeDirAccess, check_access
 from replication.protocol.crypto.pki import identity_from_certificate, key_digest
 
@@ -97,17 +97,15 @@ def without_pins(text: str, origin: Path) -> str:
     """Return the text of a config.toml or of a settings file without its `[pinned_keys]`, and otherwise unchanged.
 
     Raises:
-        ConfigError: The pins do not have lines of their own.
+        ConfigError: The pins cannot be removed without changing other values.
     """
-    document = tomllib.loads(text.removeprefix("\ufeff"))
-    if not (keys := document.pop("pinned_keys", None)):
-        return text
-    pin_line = re.compile("|".join([r"^\W*pinned_keys\W*\]", *keys.values()]))
-    edited = "".join(line for line in text.splitlines(keepends=True) if not pin_line.search(line))
-    with contextlib.suppress(ValueError):
-        if tomllib.loads(edited.removeprefix("\ufeff")) == document:
-            return edited
-    raise ConfigError(f'Cannot separate the pins from {origin}. Write each as NAME = "DIGEST" below [pinned_keys].')
+    try:
+        document = parse_toml(text)
+        return edit_toml(text, document | {"pinned_keys": None}) if document.get("pinned_keys") else text
+    except TomlError as error:
+        raise ConfigError(
+            f'Cannot separate the pins from {origin}. Write each as NAME = "DIGEST" below [pinned_keys].'
+        ) from error
 
 
 @contextlib.contextmanager
@@ -119,7 +117,7 @@ def _locked(node_dir: Path) -> Iterator[NodeDirAccess]:
 
 
 def _write(access: NodeDirAccess, keys: Mapping[str, str]) -> NodeConfig:
-    """Replace the pins in config.toml. The rest of the text is kept, unless the pins are not in a plain table."""
+    """Replace the pins in config.toml, and keep the rest of its text."""
     config = replace(access.config, pinned_keys=keys)
     file = access.node_dir.config
     before = access.config.pinned_keys
@@ -132,24 +130,5 @@ def _write(access: NodeDirAccess, keys: Mapping[str, str]) -> NodeConfig:
             f"The pins of {config.id} are in {settings_file}, which no command edits. {edits[0]} [pinned_keys] in "
             "that file. The edit applies without a restart. Nothing was changed."
         )
-    with contextlib.suppress(ConfigError):
-        text = file.read_text(encoding="utf-8")
-        edited = _edit(text, before, keys)
-        is_exact = parse_config(edited, str(file)) == replace(parse_config(text, str(file)), pinned_keys=keys)
-        # An empty `[pinned_keys]` table must not stay, because it would conflict with pins in the settings file.
-        if is_exact and (keys or config.settings_file is None):
-            write_file(file, edited.encode(), ConfigError)
-            return config
     write_config(file, config)
     return config
-
-
-def _edit(text: str, before: Mapping[str, str], after: Mapping[str, str]) -> str:
-    """Remove the lines of the pins that are only in `before`, and add lines for the pins that are only in `after`."""
-    removed = [digest for name, digest in before.items() if name not in after]
-    lines = [line for line in text.splitlines() if not any(digest in line for digest in removed)]
-    if not any(line.startswith("[pinned_keys]") for line in lines):
-        lines += ["", "[pinned_keys]"]
-    start = 1 + next(index for index, line in enumerate(lines) if line.startswith("[pinned_keys]"))
-    lines[start:start] = [f'{json.dumps(name)} = "{digest}"' for name, digest in after.items() if name not in before]
-    return "\n".join([*lines, ""])

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.host.systemd import STATE_DIR, TMPFILES
-from replication._util.toml import parse_toml, toml_lines
+from replication._util.toml import edit_toml, parse_toml
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.admin.errors import ServiceError
 from replication.errors import CallerError
@@ -259,7 +259,7 @@ def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
         tables["monitoring"] = {"listen": options.metrics}
     tables["pinned_keys"] = dict(options.pinned_keys or {})
     header = "# The settings of this host's voter. To apply an edit, run acp policy reload or restart the node."
-    return files | {directory / SETTINGS_FILE: "\n".join([header, *toml_lines(tables, {}), ""]).encode()}
+    return files | {directory / SETTINGS_FILE: edit_toml(f"{header}\n", tables).encode()}
 
 
 def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:

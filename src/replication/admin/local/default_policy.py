@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from replication._util.files import write_file
+from replication._util.toml import edit_toml, parse_toml
 from replication.admin.enrollment.provision import list_node_dirs
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
@@ -18,8 +17,6 @@ from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
 
 SHIPPED_DIRECTORY: Final = Path(__file__).parents[2] / "policy" / "samples" / "shipped"
-
-_AGENTS_KEY: Final = re.compile(r"^agents = \[[^]]*]", re.MULTILINE)
 
 
 class DefaultFile(NamedTuple):
@@ -84,5 +81,5 @@ def with_shipped_files(source: SourceFiles, policy: PolicySet) -> dict[str, byte
             name = f"shipped-{Path(file.path).name}"
             if name in copy:
                 raise PolicyError(f"{source.directory / name}: acp dev uses this name for a shipped file. Rename it.")
-            copy[name] = _AGENTS_KEY.sub(f"agents = {json.dumps(agents)}", texts[file.path], count=1).encode()
+            copy[name] = edit_toml(texts[file.path], parse_toml(texts[file.path]) | {"agents": agents}).encode()
     return copy

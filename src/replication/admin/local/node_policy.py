@@ -8,16 +8,14 @@ are not copied, so a node cannot restart while they fail to load, though it keep
 from __future__ import annotations
 
 import fcntl
-import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.errors import ConfigError
 from replication._util.files import read_if_present, require_owned, write_file
 from replication._util.shell import shell_quote
 from replication._util.tasks import map_in_threads
@@ -36,7 +34,7 @@ from replication.errors import (
     ReplicationError,
     UnavailableError,
 )
-from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
+from replication.node.setup.config import NodeConfig, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.store import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
@@ -57,8 +55,6 @@ from replication.protocol.verify.genesis_file import load_genesis
 
 RELOAD_SECONDS: Final = 5 * LOAD_SECONDS
 """The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""
-
-_POLICY_TABLE: Final = re.compile(r"^\[policy[].].*\n(?:(?!\[).*\n)*", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +147,7 @@ class _Plan:
             write_copy(self.copy, self.files)
             record_source(self.node_dir, self.source)
         if self.settings != self.current.policy:
-            _write_policy_table(NodeDirectory(self.node_dir).config, replace(self.current, policy=self.settings))
+            write_config(NodeDirectory(self.node_dir).config, replace(self.current, policy=self.settings))
 
 
 def local_node_dirs(directory: Path) -> list[Path]:
@@ -439,18 +435,6 @@ def _require_stored_groups(source: SourceFiles, node: NodeDirectory) -> None:
     if approver_policy_of(PolicySettings(), policy) and node.ledger.exists() and running_pid(node.path) is None:
         with closing(Store.open(node.ledger, load_genesis(node.path / "genesis.json"))) as store:
             require_file_groups(policy, store.state.epoch)
-
-
-def _write_policy_table(file: Path, config: NodeConfig) -> None:
-    """Write a configuration that differs from the file only in `[policy]`, and keep the other tables' comments."""
-    generated = format_config(config)
-    tables = iter(["".join(_POLICY_TABLE.findall(generated))])
-    edited = _POLICY_TABLE.sub(lambda _: next(tables, ""), file.read_text(encoding="utf-8") + "\n")
-    text = generated
-    with suppress(ConfigError):
-        if parse_config(edited, str(file)) == config:
-            text = edited.rstrip("\n") + "\n"
-    write_file(file, text.encode(), ConfigError)
 
 
 def _approvers_of(policy: PolicySettings) -> str:

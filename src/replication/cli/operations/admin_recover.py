@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from replication._util.shell import shell_quote
-from replication._util.toml import toml_lines
+from replication._util.toml import edit_toml
 from replication.admin.errors import RecoveryError
 from replication.admin.hosts.recovery import (
     RECOVERY_FILE,
@@ -72,7 +72,7 @@ def recover(
     return CommandResult(
         document,
         "# Voting rules",
-        *toml_lines(msgspec.to_builtins(recovery.rules, enc_hook=str, order="sorted"), {}),
+        *edit_toml("", msgspec.to_builtins(recovery.rules, enc_hook=str, order="sorted")).splitlines(),
         table("Sources", ("source", "content", ">epoch", ">height", "age"), map(_source_row, prepared.sources)),
         table("Holds", ("ID", "former ID", "action", "target", "deny", "review"), _hold_rows(predecessor)),
         table("Approvers", ("approver", "devices"), approvers),

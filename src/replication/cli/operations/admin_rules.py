@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from replication._util.toml import toml_lines
+from replication._util.toml import edit_toml
 from replication.admin.local.rules_file import read_rules
 from replication.api.client import Client
 from replication.cli.common.options import WaitOption, WindowOption
@@ -27,7 +27,7 @@ def show_rules(client: Client) -> CommandResult:
     """
     rules = client.epoch().rules
     document = msgspec.to_builtins(rules, enc_hook=str, order="sorted")
-    return CommandResult(document, *toml_lines(document, {}))
+    return CommandResult(document, *edit_toml("", document).splitlines())
 
 
 def propose_rules(

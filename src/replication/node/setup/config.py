@@ -16,7 +16,7 @@ import ast
 import inspect
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
 from itertools import pairwise
@@ -29,7 +29,7 @@ from replication._util.errors import ConfigError
 from replication._util.files import read_file, write_file
 from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS, ROOT_INTERVAL_SECONDS
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
-from replication._util.toml import read_toml, reject_setting, require_one_of, toml_lines
+from replication._util.toml import TomlError, edit_toml, read_toml, reject_setting, require_one_of
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.policy.settings import REMOVED_KINDS, PolicySettings
 
@@ -45,7 +45,10 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 LOG_FORMATS: Final = ("text", "json")
 """The valid values of `log.format`."""
 
-_APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy]. Most other edits need a restart."
+_HEADER: Final = """\
+# Node configuration. Unknown keys are errors.
+# `acp policy reload` applies [policy]. Most other edits need a restart.
+"""
 
 _OWN_KEYS: Final = ("id", "listen", "join_existing", "settings_file")
 """The keys that only config.toml may have. All other keys can also be in the settings file."""
@@ -430,39 +433,47 @@ def parse_config(text: str | bytes, origin: str) -> NodeConfig:
 def write_config(path: str | os.PathLike[str], config: NodeConfig) -> None:
     """Write a configuration to a config.toml, except for the tables that its settings file has.
 
+    An existing file keeps its comments and its layout, and gains only the keys that differ from their defaults.
+
     Raises:
-        ConfigError: The file cannot be written, or the configuration changes a table of the settings file.
+        ConfigError: The file cannot be edited or written, or the configuration changes a table of the settings file.
     """
+    file = Path(path)
+    written = _read_document(file) if os.path.exists(file) else {}  # noqa: PTH110  # pathlib can raise.
     omitted: list[str] = []
     if config.settings_file is not None:
-        settings_file = Path(path).parent / config.settings_file
+        settings_file = file.parent / config.settings_file
         tables = read_settings(settings_file)
         for name, table in tables.items():
             if getattr(config, name) != table:
                 raise ConfigError(f"[{name}] is set in {settings_file}. Change it there. Nothing was changed.")
-        omitted = [*tables, *_default_tables(config)]  # The operator must be able to add any table later.
-    write_file(path, format_config(config, omitted).encode(), ConfigError)
+        # When a node gets a settings file, its default tables go too, so that the operator can add any table there.
+        omitted = [*tables] if "settings_file" in written else [*tables, *_default_tables(config)]
+    text = read_file(file, MAX_CONFIG_BYTES, ConfigError).decode() if written else _HEADER
+    try:
+        write_file(file, _edited(text, config, omitted, written or None).encode(), ConfigError)
+    except TomlError as error:
+        raise ConfigError(f"{file} cannot be edited: {error}. Edit it yourself. Nothing was changed.") from error
 
 
-def format_config(config: NodeConfig, omitted: Iterable[str] = ()) -> str:
+def format_config(config: NodeConfig, omitted: Collection[str] = ()) -> str:
     """Return a configuration as TOML text with explanatory comments, without the keys in `omitted`."""
-    header = ["# Node configuration. Unknown keys are errors.", _APPLYING_CHANGES]
-    return "\n".join([*header, *_lines(config, set(omitted)), ""])
+    return _edited(_HEADER, config, omitted)
 
 
 def format_settings(config: NodeConfig) -> str:
     """Return the text of a settings file with the policy, and with all other tables that differ from the defaults."""
-    omitted = {*_OWN_KEYS, *_default_tables(config)} - {"policy"}
-    return "\n".join([f"# The settings of {config.id}.", *_lines(config, omitted), ""])
+    return _edited(f"# The settings of {config.id}.\n", config, {*_OWN_KEYS, *_default_tables(config)} - {"policy"})
 
 
 def _default_tables(config: NodeConfig) -> list[str]:
     return [name for name in TABLES if getattr(config, name) == getattr(_DEFAULTS, name)]
 
 
-def _lines(config: NodeConfig, omitted: set[str]) -> list[str]:
-    document = _without_unset(config)
-    return toml_lines({key: value for key, value in document.items() if key not in omitted}, _key_comments())
+def _edited(text: str, config: NodeConfig, omitted: Collection[str], written: Mapping[str, Any] | None = None) -> str:
+    """Put a configuration into a text. `written` has the values of an existing file, and is None for a new one."""
+    table = _as_table(config, written)
+    return edit_toml(text, {key: value for key, value in table.items() if key not in omitted}, _key_comments())
 
 
 @cache
@@ -480,11 +491,18 @@ def _key_comments() -> dict[str, str]:
     return comments
 
 
-def _without_unset(settings: Any) -> dict[str, Any]:
-    """Convert a dataclass of settings to a table, without empty values and switches that are off by default."""
+def _as_table(settings: Any, written: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Convert a dataclass of settings to a table.
+
+    A new file shows the defaults, except for empty strings and switches that are off. An existing file, which has the
+    values in `written`, gains no defaults.
+    """
     table = {}
     for setting in fields(settings):
-        value = getattr(settings, setting.name)
-        if value not in (None, "") and not (value is False and setting.default is False):
-            table[setting.name] = _without_unset(value) if is_dataclass(value) else value
+        name, value = setting.name, getattr(settings, setting.name)
+        shows_default = value != "" and value is not False if written is None else name in written
+        if is_dataclass(value):
+            table[name] = _as_table(value, None if written is None else written.get(name, {}))
+        elif shows_default or value != setting.default:
+            table[name] = value
     return table

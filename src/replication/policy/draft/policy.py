@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
+
+import tomlkit
 
 from agent_consensus.formats.escape import printable
 from replication.policy.checks.labels import Labels, matches_name, restricts
@@ -261,6 +262,4 @@ def toml_value(value: object) -> str:
     """Return JSON data as TOML on one line."""
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{_key(key)} = {toml_value(item)}" for key, item in value.items()) + " }"
-    return (
-        f"[{', '.join(map(toml_value, value))}]" if isinstance(value, list) else json.dumps(value, ensure_ascii=False)
-    )
+    return f"[{', '.join(map(toml_value, value))}]" if isinstance(value, list) else tomlkit.item(value).as_string()
