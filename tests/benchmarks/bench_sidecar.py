@@ -118,6 +118,7 @@ FLOODS = {
     "huge": Flood(4, lambda token: post(token, hostile(1_000_000))),
     "chunks": Flood(16, chunked, reaches_nodes=False),
     "headers": Flood(64, lambda token: post(token, '{"amount":1}', f"X: {'a ' * 125}a\r\n" * 120)),
+    "trailers": Flood(16, lambda token: chunked(token, 1, 1)[:-2] + b"a:\n" * 10_000 + b"\r\n", reaches_nodes=False),
     "many-chunks": Flood(1000, lambda token: chunked(token, 80, 1000), reaches_nodes=False),
     "connections": Flood(1900, lambda token: post(token, '{"amount":1}')),
     "hang-ups": Flood(1, lambda token: post(token, '{"amount":1}'), hangs_up=True),

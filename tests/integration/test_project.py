@@ -15,10 +15,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
+import h11
 import pytest
 from deploy import packages
 from packaging.version import Version
 from tests.support.environment import download_settings, program
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 import agent_consensus
 import replication
@@ -125,6 +127,31 @@ def test_suggested_shell_commands_quote_their_paths() -> None:
     modules = (ROOT / "src" / "replication").rglob("*.py")
     assert [(path.name, value) for path in modules for value in unquoted_paths(path.read_text("utf-8"))] == []
     assert unquoted_paths('f"Start it: acp up --dir {directory}"') == ["directory"]
+
+
+def private_http_names(source: str) -> set[str]:
+    """Return the private names of h11 and uvicorn that a module imports, uses or overrides."""
+    nodes = list(ast.walk(ast.parse(source)))
+    imports = [
+        f"{getattr(node, 'module', None) or ''}.{alias.name}".lstrip(".")
+        for node in nodes
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+    ]
+    imports += [ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)]
+    imports = [name for name in imports if name.partition(".")[0] in ("h11", "uvicorn")]
+    owners = (h11.Connection(h11.SERVER), H11Protocol)
+    private = {name for owner in owners for name in dir(owner) if re.match("_[^_]", name)}
+    used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    used |= {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    return {name for name in imports if "._" in name} | (used & private if imports else set())
+
+
+def test_product_uses_no_private_name_of_h11_or_uvicorn() -> None:
+    sources = (path.read_text("utf-8") for path in (ROOT / "src").rglob("*.py"))
+    assert [name for text in sources if re.search("h11|uvicorn", text) for name in private_http_names(text)] == []
+    planted = "from h11._receivebuffer import ReceiveBuffer\nself._receive_buffer = self._unset_keepalive_if_required()"
+    assert len(private_http_names(planted)) == 3
 
 
 def test_python_subprocesses_do_not_import_from_working_directory() -> None:

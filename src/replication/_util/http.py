@@ -1,4 +1,4 @@
-"""The HTTP server of the sidecar, the console, the issuer and the mirror: uvicorn on a `Listener`.
+"""The HTTP server of the sidecar, the console, the issuer, the mirror and all metrics: uvicorn on a `Listener`.
 
 By itself, uvicorn waits forever for a slow client, and parses whatever arrives on any number of connections before the
 application learns who sent it. `_Protocol` adds the missing bounds. Optional packages, such as httptools and
@@ -8,17 +8,17 @@ websockets, are never used.
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import ssl
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, cast
 
 import h11
-from h11._receivebuffer import ReceiveBuffer
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
@@ -33,13 +33,13 @@ from replication._util.listener import (
 )
 
 MAX_HEAD_BYTES: Final = 32 * 1024
-"""The maximum size of an unfinished head, and of the requests that a client sends ahead of a response."""
+"""The maximum size of an unfinished head, of unfinished trailers, and of the requests sent ahead of a response."""
 
 MAX_HEADERS: Final = 128
-"""The maximum number of headers, or of trailers. Each takes hundreds of bytes of memory, however short it is."""
+"""The maximum number of headers. Each takes hundreds of bytes of memory, however short it is."""
 
 READ_BYTES: Final = 16 * 1024
-"""The most that is read from a connection in one turn."""
+"""The default for the most that is read from a connection in one turn."""
 
 MAX_EVENTS: Final = 256
 """The maximum number of chunks in one turn. Thousands of tiny chunks would take tens of milliseconds to parse."""
@@ -66,11 +66,12 @@ def connection_of(scope: Message) -> AcceptedConnection:
 
 @dataclass(slots=True)
 class _Shared:
-    """What the connections of one server share. `serve_http` describes `identify` and `refusals`."""
+    """What the connections of one server share. `serve_http` describes the first three attributes."""
 
     identify: Callable[[AcceptedConnection, bytes], str]
     refusals: Mapping[HTTPStatus, bytes]
-    buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(READ_BYTES)))
+    shares_turns: bool
+    buffer: memoryview
     queues: dict[str, OrderedDict[_Protocol, None]] = field(default_factory=dict)
     """The waiting connections of each client that has had its turn in this iteration of the event loop."""
 
@@ -83,16 +84,6 @@ class _Shared:
             del self.queues[client]
 
 
-class _Buffer(ReceiveBuffer):
-    """The buffer from which h11 takes both heads and trailers. No public interface shows where trailers begin."""
-
-    def maybe_extract_lines(self) -> list[bytearray] | None:
-        lines = super().maybe_extract_lines()
-        if lines and len(lines) - 1 > MAX_HEADERS:  # A head begins with the request line.
-            raise h11.RemoteProtocolError("the request has too many headers")
-        return lines
-
-
 class _Parser(h11.Connection):
     """An h11 connection that refuses the requests which are slow to parse."""
 
@@ -100,14 +91,14 @@ class _Parser(h11.Connection):
     """The number of events in this turn."""
     _head = b""
 
-    def __init__(self) -> None:
-        super().__init__(h11.SERVER, MAX_HEAD_BYTES)
-        self._receive_buffer = _Buffer()
-
     def next_event(self) -> Any:
         self.events += 1
         if self.events > MAX_EVENTS:
             raise h11.RemoteProtocolError("the request has too many chunks")
+        if self.their_state is h11.IDLE:  # Count the lines first, because h11 parses all of them in one step.
+            head = re.split(rb"\n\r?\n", self.trailing_data[0], maxsplit=1)[0]
+            if head.rstrip().count(b"\n") > MAX_HEADERS:
+                raise h11.RemoteProtocolError("the request has too many headers")
         return super().next_event()
 
     def send(self, event: h11.Event) -> Any:
@@ -126,7 +117,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
 
     def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: AcceptedConnection) -> None:
         super().__init__(config, state, {"connection": connection})
-        self.conn: _Parser = _Parser()
+        self.conn: _Parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._shared = shared
         self._connection = connection
         self._queue = OrderedDict[_Protocol, None]()
@@ -139,7 +130,8 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._unset_keepalive_if_required()  # After a reset, uvicorn's timer would keep the buffers in memory.
+        if self.timeout_keep_alive_task:  # After a reset, uvicorn's timer would keep the buffers in memory.
+            self.timeout_keep_alive_task.cancel()
         self._queue.pop(self, None)  # Evicted connections would otherwise pile up in the queue.
         for timer in self._timers.values():
             timer.cancel()
@@ -157,7 +149,7 @@ class _Protocol(H11Protocol, asyncio.BufferedProtocol):
 
     def handle_events(self) -> None:
         """Parse the received data now, or else stop reading until the client's turn."""
-        client = self._connection.holder
+        client = self._connection.holder if self._shared.shares_turns else str(id(self))
         if not self.conn.trailing_data[0]:
             return
         has_had_turn = client in self._shared.queues
@@ -224,6 +216,8 @@ async def serve_http(
     tls: ssl.SSLContext | None = None,
     keep_alive_seconds: int = 5,
     connections: int = 0,
+    read_bytes: int = READ_BYTES,
+    shares_turns: bool = True,
     identify: Callable[[AcceptedConnection, bytes], str] = lambda _connection, _data: ANONYMOUS,
     refusals: Mapping[HTTPStatus, bytes] | None = None,
 ) -> None:
@@ -236,13 +230,18 @@ async def serve_http(
         keep_alive_seconds: The time that a connection may stay idle between requests.
         connections: The maximum number of connections, for a process that needs file descriptors for other work. The
             default of 0 uses `connection_limit`.
+        read_bytes: The most that is read from a connection in one turn.
+        shares_turns: Whether the connections of one client wait for each other. Only a server with few connections and
+            short reads can afford to parse all of them in each iteration of the event loop.
         identify: A function that names the client of an unidentified connection from unparsed data, so that the request
             does not wait behind those of strangers. The name selects only a queue, and authorizes nothing.
         refusals: The JSON bodies of status 400, for invalid HTTP, and of status 408, for a connection that the server
             closes between requests. By default, the server closes such a connection without a response.
     """
     state = ServerState()
-    shared = _Shared(identify, refusals or {HTTPStatus.BAD_REQUEST: b"{}"})
+    shared = _Shared(
+        identify, refusals or {HTTPStatus.BAD_REQUEST: b"{}"}, shares_turns, memoryview(bytearray(read_bytes))
+    )
     config = Config(
         application,
         http=_Protocol,
@@ -266,25 +265,3 @@ async def serve_http(
             for open_connection in [*state.connections]:
                 with isolating_connection():
                     cast("_Protocol", open_connection).timeout_keep_alive_handler()
-
-
-def monitoring_application(
-    exporter: Callable[..., Awaitable[None]], paths: Collection[str], respond: Callable[[str], tuple[int, str]]
-) -> Callable[[Message, Receive, Send], Awaitable[None]]:
-    """Return an ASGI application for metrics and health checks.
-
-    Args:
-        exporter: The ASGI application that serves the metrics.
-        paths: The paths of the metrics.
-        respond: A function that returns the status and the line of text for any other path.
-    """
-
-    async def application(scope: Message, receive: Receive, send: Send) -> None:
-        if scope["path"] in paths:
-            await exporter(scope, receive, send)
-            return
-        status, text = respond(scope["path"])
-        await send({"type": "http.response.start", "status": status, "headers": []})
-        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
-
-    return application

@@ -17,13 +17,12 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from heapq import nlargest
-from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from replication._util.addresses import UNIX, split_address, unix_socket_path
 from replication._util.errors import ListenError
@@ -49,16 +48,11 @@ MIN_CONNECTIONS: Final = 16
 REQUEST_SECONDS: Final = 5.0
 """The time within which a new connection has to authenticate or send a request."""
 
-MAX_REQUEST_BYTES: Final = 8 * 1024
-"""The maximum size of a request to `SingleRequestProtocol`."""
-MAX_REQUEST_CHUNKS: Final = 32
-"""The maximum number of packets in a request to `SingleRequestProtocol`, and of the headers that it parses."""
-
 BACKLOG: Final = 1024
 """The length of the accept queue. All subscribers of a node reconnect at once when its status list changes."""
 
 ACCEPT_BATCH: Final = 16
-"""The number of connections that a listener accepts before it lets other tasks run."""
+"""The most connections that a listener accepts before it lets other tasks run."""
 
 HIGH_WATERMARK: Final = 3 / 4
 """The fraction of the connection limit above which eviction starts."""
@@ -308,6 +302,9 @@ class Listener:
     ) -> None:
         self._protocol = protocol
         self._capacity = Capacity(limit)
+        # Answering takes several iterations of the event loop. With a small limit, large batches would let a flood
+        # evict every connection before that.
+        self._batch = min(ACCEPT_BATCH, 1 + limit // 32)
         self._tls = tls
         self._connections: set[AcceptedConnection] = set()
         self._has_connections = asyncio.Event()
@@ -326,14 +323,9 @@ class Listener:
                 if not self._connections:
                     self._has_connections.clear()
 
-    def close_connections(self) -> None:
-        """Close the connections that are still open after `serve` has ended."""
-        for connection in self._connections:
-            connection.end()
-
     async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         for attempt in itertools.count(1):
-            if attempt % ACCEPT_BATCH == 0:  # A flood would otherwise starve the other tasks.
+            if attempt % self._batch == 0:  # A flood would otherwise starve the other tasks.
                 await asyncio.sleep(0)
             try:
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
@@ -380,51 +372,3 @@ class Listener:
         for connection in evicted:
             connection.end()
         self._connections = {*still_open} - evicted
-
-
-HttpResponse = tuple[HTTPStatus, Mapping[str, str], bytes]
-"""The status, headers and body of an HTTP response."""
-
-
-class SingleRequestProtocol(asyncio.Protocol):
-    """A minimal HTTP server for a node's monitoring port, which handles one short request per connection.
-
-    The request body is never read, so the work per connection is bounded, unlike with a full HTTP server. `handler` is
-    called with the path and the headers.
-    """
-
-    def __init__(self, handler: Callable[[str, Mapping[str, str]], Awaitable[HttpResponse]]) -> None:
-        self._handler = handler
-        self._chunks: list[bytes] = []
-        self._task: asyncio.Task[None] | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the transport of the new connection."""
-        self._transport: Any = transport
-
-    def data_received(self, data: bytes) -> None:
-        """Buffer request data, and respond once the headers are complete."""
-        self._chunks.append(data[:MAX_REQUEST_BYTES])
-        received = b"".join(self._chunks)
-        head, end, _ = received[:MAX_REQUEST_BYTES].partition(b"\r\n\r\n")
-        if end:
-            self._transport.pause_reading()
-            self._task = asyncio.ensure_future(self._respond(head.decode("latin-1").split("\r\n", MAX_REQUEST_CHUNKS)))
-        elif len(received) >= MAX_REQUEST_BYTES or len(self._chunks) >= MAX_REQUEST_CHUNKS:
-            self._transport.abort()
-
-    def connection_lost(self, _error: Exception | None) -> None:
-        """Cancel the response, because the client has disconnected."""
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _respond(self, lines: list[str]) -> None:
-        request_headers = {
-            name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])
-        }
-        method, path, *_ = *lines[0].split(maxsplit=2), "", ""
-        with closing(self._transport):
-            status, headers, body = await self._handler(path, request_headers)
-            head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-            text = f"HTTP/1.1 {status.value} {status.phrase}\r\n{head}Connection: close\r\nContent-Length: {len(body)}"
-            self._transport.write(f"{text}\r\n\r\n".encode() + (b"" if method == "HEAD" else body))

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+import select
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
+import h11
 import pytest
 from msgspec.structs import replace
 from prometheus_client import PlatformCollector, ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 from tests.docs.reference.metrics import NODE_METRICS
 from tests.support.node.snapshots import snapshot, status, summary
-from tests.support.served_http import ServedHttp
+from tests.support.served_http import WAIT_SECONDS, ServedHttp
 
-from replication._util.listener import Listener
 from replication._util.metrics import MetricDescription
+from replication._util.monitoring import MAX_CONNECTIONS, HttpResponse, serve_monitoring
 from replication.api.messages.cluster import PolicyInfo
 from replication.node.metrics import exporter as metrics
 from replication.node.metrics.exporter import (
-    MAX_CONNECTIONS,
     MetricsSnapshot,
     MonitoringServer,
     node_metrics,
@@ -32,6 +34,8 @@ from replication.node.metrics.exporter import (
 from replication.node.metrics.hold_counts import HoldCounts
 from replication.node.runtime.counters import MetricType
 from replication.protocol.schema.status_list import Hold, PendingAction, StatusList
+
+LIVEZ = b"GET /livez HTTP/1.0\r\n\r\n"
 
 
 def value(state: MetricsSnapshot, name: str, /, **labels: str) -> float:
@@ -135,7 +139,7 @@ class FakeNode:
     async def serve(self, listening_socket: socket.socket) -> None:
         names = ["Node-1", "vote.example"]
         pages = MonitoringServer(self.take_snapshot, lambda: not_ready_reason(status(**self.status)), names)
-        await Listener(pages.protocol, MAX_CONNECTIONS).serve(listening_socket)
+        await serve_monitoring(listening_socket, pages.handle)
 
 
 @pytest.fixture
@@ -202,6 +206,36 @@ def test_livez_responds_even_if_idle_clients_occupy_all_connections(listener: Se
         connection.close()
 
 
+@pytest.mark.parametrize("sent", [b"G", b"G" * 20_000, LIVEZ], ids=["idle", "long", "finished"])
+def test_livez_in_the_middle_of_a_flood_is_answered_before_it_is_evicted(listener: ServedHttp, sent: bytes) -> None:
+    released = threading.Event()
+    listener.loop.call_soon_threadsafe(released.wait)  # The server then finds all connections at once.
+    with ExitStack() as stack:
+        stack.callback(released.set)
+        connections = [stack.enter_context(listener.connect()) for _ in range(6 * MAX_CONNECTIONS)]
+        probes = connections[::5]
+        for connection in connections:
+            connection.sendall(LIVEZ if connection in probes else sent)
+        released.set()
+        assert all(probe.recv(65536).startswith(b"HTTP/1.1 200") for probe in probes)
+
+
+def test_livez_does_not_wait_for_the_turns_of_other_connections(listener: ServedHttp) -> None:
+    """A flood evicts a connection after about ten iterations of the event loop, so it has no time for a queue."""
+
+    async def count_answers(connections: list[socket.socket]) -> int:
+        for connection in connections:
+            connection.sendall(LIVEZ)
+        for _ in range(4):
+            await asyncio.sleep(0)
+        return len(select.select(connections, [], [], 0)[0])
+
+    with ExitStack() as stack:
+        connections = [stack.enter_context(listener.connect()) for _ in range(10)]
+        assert listener.get("/livez")[0] == 200, "the server has accepted the earlier connections"
+        assert asyncio.run_coroutine_threadsafe(count_answers(connections), listener.loop).result() == 10
+
+
 def test_monitoring_server_survives_malformed_requests(listener: ServedHttp) -> None:
     for request in (b"x" * 100_000, b"\r\n\r\n", b"\xff\x00 \xff\r\n\r\n"):
         answer = b""
@@ -209,8 +243,55 @@ def test_monitoring_server_survives_malformed_requests(listener: ServedHttp) -> 
             connection.sendall(request)
             while more := connection.recv(65536):
                 answer += more
-        assert answer == b"" or answer.startswith(b"HTTP/1.1 404 Not Found")
+        assert answer == b"" or answer.startswith(b"HTTP/1.1 400 Bad Request")
     assert listener.get("/livez")[0] == 200
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"\r\n" + b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n" * 400,
+        b"Transfer-Encoding: chunked\r\n\r\n0\r\n" + b"a:\n" * 5000,
+    ],
+    ids=["pipeline", "trailers"],
+)
+def test_monitoring_server_answers_one_request_and_parses_little_of_what_follows(
+    listener: ServedHttp, rest: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Parsing 5,000 trailers would stop the node's event loop for more than 10 ms."""
+    received = []
+    receive = h11.Connection.receive_data
+
+    def record(parser: h11.Connection, data: bytes) -> None:
+        received.append(len(data))
+        receive(parser, data)
+
+    monkeypatch.setattr(h11.Connection, "receive_data", record)
+    answer = b""
+    with listener.connect() as connection, suppress(ConnectionResetError):
+        connection.sendall(b"GET /livez HTTP/1.1\r\nHost: a\r\n" + rest + b"\r\n")
+        while more := connection.recv(65536):
+            answer += more
+    assert answer.count(b"HTTP/1.1 200") == 1
+    assert sum(received) <= 8 * 1024
+
+
+def test_monitoring_request_behind_a_stalled_node_ends_with_its_connection(caplog: pytest.LogCaptureFixture) -> None:
+    begun, ended = threading.Event(), threading.Event()
+
+    async def stall(*_: object) -> HttpResponse:
+        begun.set()
+        try:
+            return await asyncio.Future[HttpResponse]()
+        finally:
+            ended.set()
+
+    with ServedHttp(lambda listening_socket: serve_monitoring(listening_socket, stall)) as served:
+        with served.connect() as connection:
+            connection.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+            assert begun.wait(WAIT_SECONDS)
+        assert ended.wait(WAIT_SECONDS)
+    assert not caplog.records
 
 
 def test_metrics_are_rendered_once_per_cache_period(

@@ -7,11 +7,11 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Gauge, make_asgi_app
+from prometheus_client import CollectorRegistry, Gauge
 
-from replication._util.http import monitoring_application, serve_http
 from replication._util.listener import listen_at
 from replication._util.metrics import MetricDescription
+from replication._util.monitoring import metrics_and_checks, serve_monitoring
 
 GRACE_SECONDS: Final = 3600
 """How late a backup may be before `/healthz` fails. The alert `AcpBackupOverdue` has the same threshold."""
@@ -27,11 +27,10 @@ METRICS: Final = (_OVERDUE,)
 """The metric families that scheduled backups export."""
 
 
-def health(seconds_overdue: float) -> tuple[int, str]:
-    """Return the HTTP status and the text of `/healthz`."""
+def _problem(seconds_overdue: float) -> str | None:
     if seconds_overdue <= GRACE_SECONDS:
-        return 200, "ok"
-    return 503, f"The backup is {seconds_overdue:.0f} s overdue. Check the log of acp node backup and the free space."
+        return None
+    return f"The backup is {seconds_overdue:.0f} s overdue. Check the log of acp node backup and the free space."
 
 
 def start_endpoint(address: str, seconds_overdue: Callable[[], float]) -> None:
@@ -42,10 +41,6 @@ def start_endpoint(address: str, seconds_overdue: Callable[[], float]) -> None:
     """
     registry = CollectorRegistry()
     Gauge(_OVERDUE.name, _OVERDUE.help, registry=registry).set_function(seconds_overdue)
-    application = monitoring_application(
-        make_asgi_app(registry),
-        ["/metrics"],
-        lambda path: health(seconds_overdue()) if path == "/healthz" else (404, "unknown path"),
-    )
-    server = serve_http(application, listen_at(address, "--metrics"), connections=16)
+    handler = metrics_and_checks(registry, {"/healthz": lambda: _problem(seconds_overdue())})
+    server = serve_monitoring(listen_at(address, "--metrics"), handler)
     threading.Thread(target=asyncio.run, args=(server,), name="backup-metrics", daemon=True).start()

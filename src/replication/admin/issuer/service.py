@@ -21,7 +21,6 @@ from contextlib import ExitStack, suppress
 from http import HTTPStatus
 from typing import Final
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
@@ -34,6 +33,7 @@ from replication._util.host.systemd import notify_ready
 from replication._util.http import connection_of, serve_http
 from replication._util.listener import listen_at
 from replication._util.logs import LimitedLog
+from replication._util.monitoring import metrics_and_checks, serve_monitoring
 from replication._util.ratelimit import RateLimiter
 from replication.admin.errors import IssuerError, IssuerUnavailableError
 from replication.admin.issuer.admission import Issuer
@@ -95,6 +95,7 @@ class IssuerService:
         self._loaded_certificate = b""
         self._client_certificate = b""
         self._problem = ""
+        self._checks: dict[str, Callable[[], str]] = {"/livez": lambda: "", "/readyz": lambda: self._problem}
 
     async def run(self, listen: str, metrics: str | None = None) -> None:
         """Serve joins and renewals at `listen`, and metrics at `metrics`, until the task is canceled.
@@ -110,7 +111,7 @@ class IssuerService:
             async with asyncio.TaskGroup() as group:
                 group.create_task(serve_http(self._application(), listener, tls=self._tls))
                 if monitoring is not None:
-                    group.create_task(serve_http(self._monitoring_application(), monitoring, connections=16))
+                    group.create_task(serve_monitoring(monitoring, metrics_and_checks(self._metrics, self._checks)))
                 notify_ready()
                 group.create_task(self._keep_certificates())
                 group.create_task(self._follow_membership())
@@ -130,28 +131,14 @@ class IssuerService:
                 Route(INVITATION_PATH, get_invitation),
                 Route(JOIN_PATH, self._endpoint("join", self._join), methods=["POST"]),
                 Route(RENEW_PATH, self._endpoint("renew", self._renew), methods=["POST"]),
-                *self._probes(),
+                *(Route(path, self._check_health) for path in self._checks),
             ]
         )
 
-    def _monitoring_application(self) -> Starlette:
-        registry = CollectorRegistry()
-        registry.register(self._metrics)
-
-        async def get_metrics(_: Request) -> Response:
-            return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
-
-        return Starlette(routes=[Route("/metrics", get_metrics), *self._probes()])
-
-    def _probes(self) -> list[Route]:
-        async def is_alive(_: Request) -> Response:
-            return PlainTextResponse("ok\n", headers=_HEADERS)
-
-        async def is_ready(_: Request) -> Response:
-            status = HTTPStatus.SERVICE_UNAVAILABLE if self._problem else HTTPStatus.OK
-            return PlainTextResponse(f"{self._problem or 'ok'}\n", status, _HEADERS)
-
-        return [Route("/livez", is_alive), Route("/readyz", is_ready)]
+    async def _check_health(self, request: Request) -> Response:
+        problem = self._checks[request.scope["path"]]()
+        status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
+        return PlainTextResponse(f"{problem or 'ok'}\n", status, _HEADERS)
 
     async def _join(self, request: Request) -> object:
         application = decode(await _read_body(request), JoinApplication)

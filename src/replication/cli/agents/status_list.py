@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from prometheus_client import CollectorRegistry, make_asgi_app
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
@@ -20,6 +20,7 @@ from replication._util.host.systemd import notify_unless_start_fails
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
 from replication._util.metrics import MetricDescription
+from replication._util.monitoring import metrics_and_checks, serve_monitoring
 from replication.api.renewal import is_renewal_failing
 from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.common.signals import run_service
@@ -106,11 +107,8 @@ async def serve_metrics(
 ) -> None:
     """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable.
 
-    `checks` maps further paths to functions that return a problem, or None. An unknown path gets the status 404, so
-    that a probe with a misspelled path fails.
+    `checks` maps further paths to functions that return a problem, or None.
     """
-    from replication._util.http import monitoring_application, serve_http
-
     registry = CollectorRegistry()
     for collector in (StatusListMetrics(syncs), _RenewalMetrics(), *others):
         registry.register(collector)
@@ -118,17 +116,9 @@ async def serve_metrics(
     def list_problem() -> str | None:
         return next((str(problem) for sync in syncs().values() if (problem := sync.problem())), None)
 
-    all_checks = {"/healthz": list_problem, **(checks or {})}
-
-    def respond(path: str) -> tuple[int, str]:
-        if path not in all_checks:
-            return 404, "unknown path"
-        problem = all_checks[path]()
-        return (200, "ok") if problem is None else (503, problem)
-
-    application = monitoring_application(make_asgi_app(registry), ["/", "/metrics"], respond)
+    handler = metrics_and_checks(registry, {"/healthz": list_problem, **(checks or {})}, ["/", "/metrics"])
     with listen_at(address, "--metrics") as listener:
-        await serve_http(application, listener, connections=16)
+        await serve_monitoring(listener, handler)
 
 
 _AGE = MetricDescription(

@@ -30,8 +30,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.limits import MAX_BLOCK_LAG
-from replication._util.listener import AcceptedConnection, HttpResponse, SingleRequestProtocol
 from replication._util.metrics import MetricDescription
+from replication._util.monitoring import HttpResponse
 from replication._util.version import VERSION
 from replication.api.messages.cluster import ClusterStatus, PolicyInfo, VoterState
 from replication.api.messages.tool_calls.permits import LimitUsage, PermitHealth
@@ -478,9 +478,6 @@ def _empty_family(description: MetricDescription) -> GaugeMetricFamily | Counter
     return family(description.name, description.help, labels=description.labels)
 
 
-MAX_CONNECTIONS: Final = 16
-"""The maximum number of concurrent HTTP connections. A monitoring system needs one or two."""
-
 CACHE_SECONDS: Final = 1.0
 """How long the rendered metrics are cached. Rendering costs as much CPU time as several votes."""
 
@@ -524,7 +521,7 @@ def health_response(path: str, readiness: Callable[[], str | None]) -> HttpRespo
 
 
 def _json_response(status: HTTPStatus, **body: object) -> HttpResponse:
-    return status, {"Content-Type": "application/json"}, json.dumps(body).encode() + b"\n"
+    return status, "application/json", json.dumps(body).encode() + b"\n"
 
 
 class MonitoringServer:
@@ -550,29 +547,18 @@ class MonitoringServer:
         self._rendered_at = -math.inf
         self._render_lock = asyncio.Lock()
 
-    def protocol(self, _connection: AcceptedConnection) -> asyncio.Protocol:
-        """Return the asyncio protocol for a connection that a `Listener` has accepted."""
-        return SingleRequestProtocol(self.handle)
-
-    async def handle(self, path: str, headers: Mapping[str, str]) -> HttpResponse:
+    async def handle(self, path: str, headers: Mapping[bytes, bytes]) -> HttpResponse:
         """Return the response to an HTTP request."""
         if path != "/metrics":
             return health_response(path, self._readiness)
-        if reason := self._forbidden_reason(headers):
-            return _json_response(HTTPStatus.FORBIDDEN, error=reason)
-        return HTTPStatus.OK, {"Content-Type": CONTENT_TYPE_LATEST}, await self._metrics()
-
-    def _forbidden_reason(self, headers: Mapping[str, str]) -> str | None:
-        """Return the reason to reject a metrics request, or None to allow the request.
-
-        Cross-origin requests are rejected. So are unknown host names, which prevents DNS rebinding.
-        """
-        if "origin" in headers or not self._is_own_host(headers.get("host", "")):
-            return (
-                "Cross-origin requests and unknown host names are not allowed. Use this node's IP address or its "
-                "configured host name."
+        # A web page must not read the metrics, either across origins or by DNS rebinding.
+        if b"origin" in headers or not self._is_own_host(headers.get(b"host", b"").decode("latin-1")):
+            return _json_response(
+                HTTPStatus.FORBIDDEN,
+                error="Cross-origin requests and unknown host names are not allowed. Use this node's IP address or its "
+                "configured host name.",
             )
-        return None
+        return HTTPStatus.OK, CONTENT_TYPE_LATEST, await self._metrics()
 
     def _is_own_host(self, host: str) -> bool:
         """Return whether a Host header names this node. A missing header passes, because browsers always send it."""

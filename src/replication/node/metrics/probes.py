@@ -17,9 +17,10 @@ from http import HTTPStatus
 from typing import Final, Self
 
 from replication._util.errors import ListenError
-from replication._util.listener import HttpResponse, Listener, SingleRequestProtocol, listen_at
+from replication._util.listener import listen_at
 from replication._util.logs import LimitedLog
-from replication.node.metrics.exporter import MAX_CONNECTIONS, health_response
+from replication._util.monitoring import HttpResponse, serve_monitoring, text_response
+from replication.node.metrics.exporter import health_response
 
 STARTING: Final = "the node is starting"
 
@@ -67,12 +68,12 @@ class StartupProbes:
         self._address = address
         self._stopped = Future[None]()
         self._socket: socket.socket | None = None
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name="probes", daemon=True)
 
     def __enter__(self) -> Self:
         if self._address:
             with suppress(ListenError):  # The node reports the error, unless its directory is in use.
                 self._socket = listen_at(self._address, _SETTING)
+                self._thread = threading.Thread(target=asyncio.run, args=[self._serve(self._socket)], daemon=True)
                 self._thread.start()
         return self
 
@@ -89,18 +90,14 @@ class StartupProbes:
             self._thread.join()
         return listening_socket
 
-    async def _serve(self) -> None:
-        if (listening_socket := self._socket) is None:
-            return
-        listener = Listener(lambda _: SingleRequestProtocol(_respond), MAX_CONNECTIONS)
-        serving = asyncio.create_task(listener.serve(listening_socket))
+    async def _serve(self, listening_socket: socket.socket) -> None:
+        serving = asyncio.create_task(serve_monitoring(listening_socket, _respond))
         await asyncio.wrap_future(self._stopped)
         serving.cancel()
         await asyncio.wait([serving])
-        listener.close_connections()
 
 
-async def _respond(path: str, _headers: Mapping[str, str]) -> HttpResponse:
+async def _respond(path: str, _headers: Mapping[bytes, bytes]) -> HttpResponse:
     if path == "/metrics":
-        return HTTPStatus.SERVICE_UNAVAILABLE, {"Content-Type": "text/plain"}, f"{STARTING}\n".encode()
+        return text_response(HTTPStatus.SERVICE_UNAVAILABLE, STARTING)
     return health_response(path, lambda: STARTING)

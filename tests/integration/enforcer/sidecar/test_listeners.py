@@ -190,7 +190,7 @@ def test_client_without_sidecar_fails_closed() -> None:
         http_request("/v1/permit", CALL, "Host: other"),
         CHUNKED + b"secret\r\n",
         CHUNKED + b"1\r\n \r\n" * 1000 + b'1d\r\n{"tool":"pay","arguments":{}}\r\n0\r\n\r\n',
-        CHUNKED + b'1d\r\n{"tool":"pay","arguments":{}}\r\n0\r\n' + b"A: b\r\n" * 200 + b"\r\n",
+        CHUNKED + b'1d\r\n{"tool":"pay","arguments":{}}\r\n0\r\n' + b"A: b\r\n" * 9000 + b"\r\n",
     ],
     ids=range(26),
 )
