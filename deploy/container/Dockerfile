@@ -17,7 +17,8 @@ RUN python /source/deploy/packages.py list runtime >/source/runtime.lock \
 
 FROM tools AS project
 WORKDIR /source
-COPY pyproject.toml README.md ./
+# The wheel omits the files that .gitignore names.
+COPY pyproject.toml README.md .gitignore ./
 COPY src/agent_consensus src/agent_consensus
 COPY src/replication src/replication
 COPY deploy/container/acp-probe /project/opt/acp/bin/
