@@ -51,12 +51,9 @@ def gate(
         acp gate agent-7 --dir cluster
         acp gate agent-7 --gate-dir /var/lib/acp-gate --genesis genesis.json
     """
-    return _check_agent(open_gate(gate_dir, genesis, directory), agent)
-
-
-def _check_agent(gate: Gate, agent: str) -> CommandResult:
-    result = gate.check(agent)
-    age = gate.age_seconds()
+    host_gate = open_gate(gate_dir, genesis, directory)
+    result = host_gate.check(agent)
+    age = host_gate.age_seconds()
     document = {
         "agent": agent,
         "allowed": result.allowed,

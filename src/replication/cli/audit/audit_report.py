@@ -94,10 +94,10 @@ def _voter_table(data: ReportData, voter: str) -> RenderableType:
     voter_names = [item.id for item in data.voters]
     if voter not in voter_names:
         raise UnknownNodeError(f"{voter!r:.80} has never been a voter. Specify one of: {', '.join(voter_names)}.")
-    proposals = [proposal for proposal in data.proposals if voter in proposal.votes]
     rows = [
         (proposal.id, proposal.action, proposal.target, proposal.votes[voter], label(proposal.state))
-        for proposal in proposals
+        for proposal in data.proposals
+        if voter in proposal.votes
     ]
     return table(f"Votes of {voter}", ("proposal", "action", "target", "vote", "decision"), rows)
 
@@ -116,7 +116,7 @@ def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
         "coordinator changes": len(data.view_changes),
         "governance changes": len(data.changes),
         "equivocating voters": ", ".join(sorted({item.actor for item in data.equivocations})) or "none",
-        "findings": None if report_input.live is None else len(report_input.live.findings),
+        "findings": None if report_input.findings is None else len(report_input.findings),
     }
     votes = [
         (voter.id, *(voter.votes[value] for value in VoteValue), voter.missed, milliseconds(voter.median_delay_ms))
@@ -137,7 +137,6 @@ def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
 def _document(report_input: ReportInput) -> dict[str, object]:
     """Return the report as a JSON object."""
     data = report_input.data
-    live = report_input.live
     return {
         "name": report_input.name,
         "cluster_id": report_input.cluster_id,
@@ -174,6 +173,6 @@ def _document(report_input: ReportInput) -> dict[str, object]:
         "view_changes": data.view_changes,
         "changes": data.changes,
         "equivocations": data.equivocations,
-        "can_decide": None if live is None else live.health.can_decide,
-        "findings": None if live is None else live.findings,
+        "can_decide": report_input.can_decide,
+        "findings": report_input.findings,
     }

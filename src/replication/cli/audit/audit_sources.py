@@ -12,7 +12,7 @@ from typing import Final
 from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import DoctorFinding, Observations, diagnose
-from replication.admin.doctor.health import ClusterHealth, assess
+from replication.admin.doctor.health import assess
 from replication.api.client import AsyncClient
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.voting import UnmetCondition
@@ -41,14 +41,6 @@ MAX_OPEN: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
-class LiveStatus:
-    """The self-reported state of a running cluster, and the findings of `acp doctor` about it."""
-
-    health: ClusterHealth
-    findings: Sequence[DoctorFinding]
-
-
-@dataclass(frozen=True, slots=True)
 class ReportInput:
     """The data that a report presents.
 
@@ -59,7 +51,8 @@ class ReportInput:
         source: A sentence that states where the data comes from and whether it was verified.
         data: The history computed from the audit log.
         head: The head hash of the audit log.
-        live: The state of the running cluster, or None for a report on an export.
+        can_decide: Whether the nodes report that they can decide. It is None for an export, or if no node responded.
+        findings: The findings of `acp doctor` about the running cluster, or None in the same cases.
         missing: The unmet requirements of each open proposal, by proposal ID.
         gap: The number of entries in the report's range that are archived, and that no available archive has.
     """
@@ -70,7 +63,8 @@ class ReportInput:
     source: str
     data: ReportData
     head: str = ""
-    live: LiveStatus | None = None
+    can_decide: bool | None = None
+    findings: Sequence[DoctorFinding] | None = None
     missing: Mapping[str, Sequence[UnmetCondition]] = field(default_factory=dict)
     gap: int = 0
 
@@ -129,7 +123,8 @@ async def load_from_cluster(
         ),
         data=data,
         head=head.audit_head,
-        live=_live_status(observations, epoch),
+        can_decide=_can_decide(observations, epoch) if observations.statuses else None,
+        findings=diagnose(observations) if observations.statuses else None,
         missing=missing,
         gap=_gap(collected, head.audit_size),
     )
@@ -203,9 +198,7 @@ async def _read_entries(
     return entries
 
 
-def _live_status(observations: Observations, epoch: Epoch) -> LiveStatus | None:
-    if not observations.statuses:
-        return None
+def _can_decide(observations: Observations, epoch: Epoch) -> bool:
     membership = observations.membership
     faulty = [] if membership is None else [voter.id for voter in membership.voters if voter.faulty]
-    return LiveStatus(assess(epoch.ids, observations.statuses, faulty), diagnose(observations))
+    return assess(epoch.ids, observations.statuses, faulty).can_decide

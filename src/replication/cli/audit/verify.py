@@ -180,8 +180,8 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
         "signed by": ", ".join(report.signers),
         "cluster": report.cluster,
     }
-    for label, name in ("proposed", report.requested_by), ("closed", report.close_requested_by):
-        fields |= {label: f"for {name}, according to {report.proposer}"} if name else {}
+    clients = {"proposed": report.requested_by, "closed": report.close_requested_by}
+    fields |= {label: f"for {name}, according to {report.proposer}" for label, name in clients.items() if name}
     origins = {voter: f"for {name}, according to {voter}" for voter, name in report.votes_requested_by.items()}
     rows = [(voter, word_for(report.action, value), origins.get(voter, "")) for voter, value in report.votes.items()]
     rows += [

@@ -293,11 +293,11 @@ def create_issuer(
     host_services.create_directories()
     directory = IssuerDirectory(ISSUER.directory)
 
-    def inspect() -> _ChildResult:
+    def has_issuer() -> bool:
         administration.check_directories(directory, host_services.CA_DIR)
-        return _ChildResult({"exists": directory.settings_file.exists()}, [])
+        return directory.settings_file.exists()
 
-    is_needed = is_ca_dir(ca_dir) or not run_as(ISSUER.user, inspect, _ChildResult).document["exists"]
+    is_needed = is_ca_dir(ca_dir) or not run_as(ISSUER.user, has_issuer, bool)
     delegation = delegate(ca_dir, plan.cluster) if is_needed else None
     outcome = run_as(ISSUER.user, lambda: _ChildResult.of(run(directory, delegation)), _ChildResult)
     hint = ""

@@ -342,13 +342,17 @@ def reject_options(reason: str, **values: object) -> None:
         raise CallerError(f"{listed} would have no effect, because {reason}. Omit {listed}.")
 
 
+def is_entered(ctx: typer.Context, name: str | None) -> bool:
+    """Return whether a parameter is on the command line, as opposed to coming from a default or the environment."""
+    return getattr(ctx.get_parameter_source(name or ""), "name", "") == "COMMANDLINE"
+
+
 def entered_connection_options(ctx: typer.Context) -> dict[str, Any]:
     """Return the connection options on the current command line, by their names with underscores, such as `dir`."""
-    sources = {option: ctx.get_parameter_source(option.name or "") for option in ctx.command.params}
     return {
         option.opts[0].removeprefix("--").replace("-", "_"): ctx.params[option.name]
-        for option, source in sources.items()
-        if option.name in ConnectionOptions.__slots__ and source is not None and source.name == "COMMANDLINE"
+        for option in ctx.command.params
+        if option.name in ConnectionOptions.__slots__ and is_entered(ctx, option.name)
     }
 
 

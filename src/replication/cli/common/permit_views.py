@@ -91,7 +91,11 @@ def audit_report(
     reviews = proven_reviews(audit, epochs)
     rows = reported if reported and not audit.permits else decide_calls(verdicts, epochs)
     calls = [with_review(call, reviews.get(call.request)) if call.is_confirmed else call for call in rows]
-    decisions = {call.request: f"{call.proposal_id} pending" for call in reported if _is_pending(call)}
+    decisions = {
+        call.request: f"{call.proposal_id} pending"
+        for call in reported
+        if call.proposal_id and call.outcome is CallOutcome.REVIEW
+    }
     decisions |= {call.request: _describe_review(reviews[call.request]) for call in calls if call.request in reviews}
     by_call = group_by_key(
         (item.verdict.subject, item)
@@ -174,10 +178,6 @@ def finding_lines(call: LoggedCall) -> Iterator[RenderableType]:
             f"{moment(call.time_ms)}  ", render_name(call.tool), "  ", render_caller(call.agent, call.enforcer)
         )
         yield from finding_sections(findings)
-
-
-def _is_pending(call: LoggedCall) -> bool:
-    return bool(call.proposal_id) and call.outcome is CallOutcome.REVIEW
 
 
 def _describe_review(report: CertificateReport) -> str:

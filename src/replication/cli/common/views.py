@@ -234,8 +234,7 @@ def _format_votes(proposal: ProposalInfo) -> str:
     counts = Counter(word_for(proposal.action, vote.value) for vote in proposal.votes)
     parts = [f"{count} {value}" for value, count in sorted(counts.items())]
     parts += [f"@{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals]
-    summary = ", ".join(parts)
-    return f"{summary}." if summary else ""
+    return ", ".join(parts) + "." if parts else ""
 
 
 def _format_tally(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:

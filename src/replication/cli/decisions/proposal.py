@@ -40,8 +40,7 @@ def list_proposals(
         acp proposal list
         acp proposal list --open --json
     """
-    status = "open" if only_open else ""
-    listed = client.list_proposals(status, unconfirmed=unconfirmed)
+    listed = client.list_proposals("open" if only_open else "", unconfirmed=unconfirmed)
     if only_open:
         return _list_open(client, listed, connection_flags(ctx))
     proposals = sorted(listed, key=lambda proposal: proposal.action == "permit" and not proposal.decided)
@@ -85,8 +84,8 @@ def _list_item(proposal: ProposalInfo) -> dict[str, object]:
 
     Fields that list responses do not include are omitted, so that they are not mistaken for empty values.
     """
-    omitted = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
-    omitted |= {"remaining", "verdicts", "grant_offers"}
+    omitted = {"evidence", "tally", "receipts", "remaining", "verdicts", "grant_offers"}
+    omitted |= {"votes", "approvals", "missing"} if proposal.decided else set()
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in omitted}
 
 

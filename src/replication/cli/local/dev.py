@@ -25,7 +25,7 @@ from replication.admin.local.policy_watch import PolicyWatch
 from replication.api.client import ClientConfig
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
-from replication.cli.common.options import ApproversOption, JsonOption, PolicyOption, RulesOption
+from replication.cli.common.options import ApproversOption, JsonOption, PolicyOption, RulesOption, is_entered
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.local import dev_container, dev_policy
@@ -200,8 +200,7 @@ async def _serve_console(
 
 def _refuse_cluster_options(ctx: typer.Context) -> None:
     for option in ctx.command.params:
-        source = ctx.get_parameter_source(option.name or "")
-        if option.name not in ("sample", "directory") and source is not None and source.name == "COMMANDLINE":
+        if option.name not in ("sample", "directory") and is_entered(ctx, option.name):
             raise CallerError(
                 f"--sample and {option.opts[0]} cannot be used together, because --sample starts no cluster. Run this "
                 "command without --sample, and then run acp dev --sample in a second terminal."

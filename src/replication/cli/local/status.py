@@ -126,8 +126,7 @@ def status(
         for voter, assessed in zip(overview.voters, health.voters, strict=True)
     ]
     voters = table("", ("voter", "address", ">pid", "version", "policy", ">height", "head", "state"), rows)
-    document = _document(overview, versions, policies, pids, summary)
-    document |= {
+    document = _document(overview, versions, policies, pids, summary) | {
         "availability": availability,
         "problems": findings,
         "shadow_agents": in_shadow,
@@ -222,13 +221,12 @@ def _document(
         for voter in overview.voters
     ]
     cluster_fields = {name: value for name, value in asdict(overview.status).items() if name not in NODE_LOCAL_FIELDS}
-    computed_fields = {
+    return cluster_fields | {
         "converged": overview.settled,
         "can_decide": overview.can_decide,
         "voters": voters,
         "summary": summary,
     }
-    return cluster_fields | computed_fields
 
 
 def _format_overview(

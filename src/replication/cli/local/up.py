@@ -101,8 +101,12 @@ def up(
             cluster.stop(note)
             raise
         pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
-        document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
-        document |= {"sidecar": sidecar_address(directory)}
+        document = {
+            "cluster_id": status.cluster_id,
+            "directory": directory,
+            "started": pids,
+            "sidecar": sidecar_address(directory),
+        }
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
         if not detach:

@@ -86,9 +86,8 @@ def create(
     if voter:
         cluster = NewCluster(name or "agent-consensus", voter, executor or (), *read_founding_options(rules, recovery))
     else:
-        reason = "no cluster is founded without --voter"
         reject_options(
-            reason,
+            "no cluster is founded without --voter",
             executor=executor or None,
             name=name,
             rules=rules,
@@ -360,11 +359,7 @@ def rotate(
     # The CA is read first, because `open_issuer` can drop the privileges that this needs.
     delegate = installed_host.delegate if issuer_dir is None else administration.delegate
     delegation = delegate(_select_ca_dir(ca_dir, issuer_dir), None, days)
-    return rotate_issuer(open_issuer(issuer_dir), delegation)
-
-
-def rotate_issuer(directory: IssuerDirectory, delegation: Delegation) -> CommandResult:
-    """Install a new intermediate CA, without touching the CA directory."""
+    directory = open_issuer(issuer_dir)
     previous = pki.key_digest(administration.rotate(directory, delegation))
     earlier = list(dict.fromkeys([*delegation.earlier, previous]))
     expires_ms = int(pki.expiry(delegation.certificate).timestamp()) * 1000

@@ -24,7 +24,7 @@ from replication.admin.hosts.backup_schedule import BackupSeries, next_name
 from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import reject_options, require_node_dir
+from replication.cli.common.options import is_entered, reject_options, require_node_dir
 from replication.cli.common.output import CommandResult, confirm, is_interactive
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
@@ -238,8 +238,7 @@ def restore(
         acp node restore node-1.backup --node-dir cluster/node-1 --gate /var/lib/acp-gate
         acp node restore node-1.backup --settings-dir /etc/acp/node-1
     """
-    sources = {name: ctx.get_parameter_source(name) for name in ("node_dir", "gate", "yes", "output")}
-    entered = {name: True for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
+    entered = {name: True for name in ("node_dir", "gate", "yes", "output") if is_entered(ctx, name)}
     if settings_dir is not None and file is not None:
         reject_options("--settings-dir restores no node directory", **entered)
         return _restore_settings(file, settings_dir, passphrase_file)
@@ -254,9 +253,11 @@ def restore(
         if (voter := only_voter.examine(draft, gate or ())) is None:
             backups.require_no_database(draft)
             entered.pop("node_dir", None)
-            unused = {"passphrase_file": passphrase_file if has_keys else None}
             reject_options("the other voters readmit this node", **entered)
-            reject_options(f"{node_dir} has its keys, and only the database is restored", **unused)
+            reject_options(
+                f"{node_dir} has its keys, and only the database is restored",
+                passphrase_file=passphrase_file if has_keys else None,
+            )
             return
         if not (gate or yes):
             _confirm_without_gate(voter)
