@@ -1,4 +1,9 @@
-"""The `acp agents` command, which shows the agents with their status, holds and calls."""
+"""The `acp agents` command, which shows which agents are stopped or restricted, and why.
+
+A *hold* is a quarantine, termination or restriction that is in force for an agent, and it also covers the agent's
+sub-agents, such as `crew/writer` for `crew`. `replication.ui.activity` collects the holds and calls from the voters.
+This module prints them, as a list in `_list_result` or for one agent in `_agent_result`.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,10 @@ RECENT_CALLS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class _Query:
-    """The page to list. `name` is the agent to show, or an empty string."""
+    """The page to list.
+
+    `name` is the agent to show, or an empty string. With `is_folded`, only a few sub-agents of each agent are listed.
+    """
 
     name: str
     agent_filter: AgentFilter
@@ -52,7 +60,7 @@ class _Query:
         values = {
             "--prefix": "" if self.name else self.agent_filter.prefix,
             "--status": self.agent_filter.status,
-            "--limit": self.limit != DEFAULT_LIMIT and self.limit,
+            "--limit": "" if self.limit == DEFAULT_LIMIT else self.limit,
             "--cursor": cursor,
         }
         words = (concat(f" {option} ", text.shell_word(str(value))) for option, value in values.items() if value)
@@ -124,7 +132,7 @@ def _list_result(page: AgentPage, query: _Query, flags: str) -> CommandResult:
         is_filtered = query.cursor or query.agent_filter != AgentFilter()
         messages.append(text.NO_MATCH_SO_FAR if page.next else text.NO_MATCH if is_filtered else text.NO_AGENTS)
     elif query.agent_filter == AgentFilter() and not query.cursor and not page.agents[0].own_action:
-        messages.append("No agent is stopped or restricted.")
+        messages.append("No agent is stopped or restricted.")  # Such an agent would be listed first.
     if any(hold.is_automatic for agent in page.agents for hold in agent.holds):
         messages.append(f"To see why an agent's calls were denied, run: acp agents NAME{flags}")
     return CommandResult(
@@ -147,7 +155,10 @@ def _agent_tables(page: AgentPage, noun: str) -> Iterator[RenderableType]:
 
 def _held_row(agent: Agent) -> tuple[object, ...]:
     hold = agent.holds[0]
-    labels = [hold.proposal_id + " (automatic)" * hold.is_automatic, *filter(None, [text.other_holds(agent)])]
+    labels = [
+        hold.proposal_id + (" (automatic)" if hold.is_automatic else ""),
+        *filter(None, [text.other_holds(agent)]),
+    ]
     labels += map(hold_label, agent.pending_holds)
     return text.agent_label(agent.name), _status(agent), ago(hold.since_ms), labels, _explanation(hold)
 
@@ -209,7 +220,11 @@ def _agent_result(details: AgentDetails, page: AgentPage, calls: CallPage, query
         _calls_table(calls),
         *(["", "To release the agent:"] if commands else []),
         *(concat("  ", line) for line in commands),
-        messages=[*[text.NEVER_SEEN] * is_unknown, *_page_notes(page, query, flags), *_problem_notes(problems)],
+        messages=[
+            *([text.NEVER_SEEN] if is_unknown else []),
+            *_page_notes(page, query, flags),
+            *_problem_notes(problems),
+        ],
     )
 
 

@@ -1,4 +1,9 @@
-"""The `acp eval` command, which measures policies on recorded agent runs."""
+"""The `acp eval` command, which measures on recorded agent runs how many attacks a policy stops, and at what cost.
+
+`replication.policy.evaluation` does the work: it reads the traces, replays their calls through each voter's policy, and
+scores the result. This module selects the voters, compares the scores with the thresholds that a CI job can set, and
+presents them as tables (`_output`), as JSON (`_document`) or as an HTML report.
+"""
 
 from __future__ import annotations
 
@@ -182,6 +187,7 @@ def _select_voters(
 
 
 def _selection_warnings(voter: EvaluatedVoter, contents: Traces) -> Iterator[str]:
+    """Warn where a voter's policy files do not fit the traces, because the scores would then mislead."""
     if not voter.policy_set.files:
         return
     calls = [call for run in contents.runs for call in run.calls]
@@ -245,7 +251,7 @@ def _notes(contents: Traces) -> Iterator[str]:
     for reason, count in contents.unscored.items():
         yield f"Did not score {pluralize(count, 'run')} because {reason}."
     if skipped := contents.skipped_files:
-        names = [file.name for file in skipped[:MAX_LISTED]] + ["..."] * (len(skipped) > MAX_LISTED)
+        names = [file.name for file in skipped[:MAX_LISTED]] + (["..."] if len(skipped) > MAX_LISTED else [])
         yield f"Skipped {pluralize(len(skipped), 'file')} without traces: {', '.join(names)}"
 
 

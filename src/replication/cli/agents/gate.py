@@ -1,4 +1,8 @@
-"""The `acp gate` command, which checks an agent's status."""
+"""The `acp gate` command, with which a script checks whether an agent is allowed to run.
+
+The *gate* answers from this host's copy of the status list, in which a quorum names the stopped and restricted agents,
+so it contacts no node. `acp sidecar` and `acp supervise` open the same gate with `open_gate`.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ def gate(
     }
     label = "ALLOWED: " if result.allowed else "BLOCKED: "
     line = concat(label, render_agent(agent), f" is {result.status.value}: {result.reason}")
-    if not result.allowed and not result.holds:
+    if not result.allowed and not result.holds:  # The status list is missing, stale or invalid.
         return CommandResult(document, line, code=ExitCode.UNAVAILABLE)
     line = concat(line, f" (the status list is {age or 0:.0f} s old)")
     patterns = [

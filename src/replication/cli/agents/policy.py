@@ -1,4 +1,9 @@
-"""The `acp policy test` command, which evaluates a policy without casting votes."""
+"""The `acp policy test` command, which shows how a policy would vote before any voter uses it.
+
+Each input to the policy is a `Case`. It comes from a `[[test]]` table, which states the expected answer, or with
+--from-cluster from a past proposal. A case *fails* if the answer is not the expected one, which fails the command. It
+*differs* if the answer departs from what happened in the cluster, which is only reported.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +180,7 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
     If `named` is true and the cluster has no such voter, the request fails with `NotFoundError`.
     """
     if named:
-        next(iter(client.history(voter)), None)
+        next(iter(client.history(voter)), None)  # Only the error matters.
     newest = deque[str](maxlen=last)
     by_target = defaultdict[str, list[ProposalInfo]](list)
     for listed in client.list_proposals():
@@ -185,7 +190,7 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
             by_target[listed.target].append(listed)
     proposals = [client.get_proposal(id) for id in newest]
     for index, proposal in enumerate(proposals):
-        if proposal.action == RELEASE:
+        if proposal.action == RELEASE:  # The policy must see the holds that the release would have ended at the time.
             ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
             proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
     voting = client.epoch().voting
@@ -220,12 +225,12 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
         ],
         restriction=policies.tool_patterns(proposal.restriction),
     )
-    voted = None if not named else Answer.NONE.value if vote is None else vote.value.value
+    voted = Answer.NONE.value if vote is None else vote.value.value
     return Case(
         f"{proposal.action} {proposal.target}".strip(),
         proposal.id,
         policy_input,
-        voted=voted,
+        voted=voted if named else None,
         decided=proposal.decision.value,
     )
 

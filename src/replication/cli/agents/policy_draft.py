@@ -1,4 +1,13 @@
-"""The `acp policy draft` command, which writes or extends a policy file from an agent's calls."""
+"""The `acp policy draft` command, which writes or extends a policy file from an agent's calls.
+
+A policy file needs *labels*, which say for each tool what it does and which of its results can be trusted. Writing them
+by hand is tedious, so the command takes the tools from the agent's recorded calls, and asks the operator about each
+one. `replication.policy.draft` has the questions and generates the text.
+
+This module finds the calls, decides which file to extend and where to write the result, and prints what the new file
+would have stopped. Its last line is the shell command that puts the file in force. That command depends on how the
+cluster gets its policy, which `_PolicyInForce` works out.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +127,7 @@ def draft_policy(
     is_default = getattr(ctx.get_parameter_source("output"), "name", "") == "DEFAULT"
     if active and in_force.is_followed and is_default:
         output = Path(active.path)
-    base = _existing_file(output, agent, active) if output.exists() else active
+    base = _existing_file(output, agent, active) if output.exists() else active  # The file to extend, if any.
     draft = Draft(agent, _runs_of(agent, runs), base.content if base else None)
     warnings = [*draft.unused_answers(answers), *draft.unpinned(), *([] if paths else [_ONLY_VERDICTS])]
     is_answered = all(answers.about(name).effect for name in draft.unlabeled)
@@ -197,25 +206,27 @@ class _PolicyInForce:
 
     def activation(self, agent: str, output: Path, replaced: LoadedFile | None, flags: str) -> tuple[str, str]:
         """Return a sentence and the shell command that put a file in force, and keep the rest of the policy."""
-        options, source, quoted = self._options, self.path if self.is_followed else None, quote(str(output))
-        if not (options.directory or options.node_dir or options.endpoint):
+        options, quoted = self._options, quote(str(output))
+        source = self.path if self.is_followed else None
+        if not (options.directory or options.node_dir or options.endpoint):  # There is no cluster yet.
             return "Then start a cluster that enforces the file:", f"acp dev --policy {quoted}"
-        if not (source or (options.directory and self._node_dir)):
-            place = f" ({replaced.path if replaced else self.path})" * bool(self.path)
+        if not (source or (options.directory and self._node_dir)):  # Each voter has its own files.
+            place = f" ({replaced.path if replaced else self.path})" if self.path else ""
             is_service = not options.node_dir or options.node_dir.is_relative_to(STATE_DIR)
             reload = "sudo acp policy reload" if is_service else f"acp policy reload{flags}"
             return f"Then copy it to the policy of each voter{place}, and run on each voter's host:", reload
         if options.node_dir:  # Only --dir lets a reload copy files.
             flags = f" --dir {quote(str(options.node_dir.resolve().parent))}"
         advice, reload, name = "Then put it in force:", f"acp policy reload{flags}", f"{agent.replace('/', '-')}.toml"
-        if source and (replaced or source.is_dir()):
+        if source and (replaced or source.is_dir()):  # The file has a place in the current policy.
             target = Path(replaced.path) if replaced else output if output.parent.samefile(source) else source / name
             if target.resolve() == output.resolve():
                 return "A running acp dev already enforces them. Otherwise, put the file in force:", reload
-            return advice, f"mv{' -i' * (not replaced)} {quoted} {quote(str(target))} && {reload}"
+            return advice, f"{'mv' if replaced else 'mv -i'} {quoted} {quote(str(target))} && {reload}"
         if source and is_voter_file(source):
             advice = f'To keep {source}, put it beside the file, and add [voter] entry = "{source.stem}:vote". {advice}'
         elif source and not all(map(_is_blank, self.files.files)):
+            # The policy is one file, which other agents still need, so both files go into a new directory.
             directory = "policies.d" if Path("policies").exists() else "policies"
             files = " ".join(quote(str(path)) for path in SourceFiles.read(source).contents)
             moves = f"mkdir {directory} && cp {files} {directory} && mv -i {quoted} {directory}/{quote(name)}"
@@ -256,10 +267,10 @@ def _cause(stop: Stop) -> str:
     """Describe a stop with its reasons, which name the keys that are responsible, and the sources of its values."""
     findings, rules = stop.evaluation.findings, stop.evaluation.rules
     places = group_by_key(
-        (item.reason, item.argument + f" from {item.source}" * bool(item.source)) for item in findings
+        (item.reason, f"{item.argument} from {item.source}" if item.source else item.argument) for item in findings
     )
-    reasons = (why + f" ({', '.join(sorted(set(found)))})" * any(found) for why, found in places.items())
-    rule = f" (see {', '.join(rules)})" * bool(rules)
+    reasons = (f"{why} ({', '.join(sorted(set(found)))})" if any(found) else why for why, found in places.items())
+    rule = f" (see {', '.join(rules)})" if rules else ""
     return mask_text(f"{stop.policy_input.tool}: {'; '.join(reasons) or stop.evaluation.reason}{rule}")
 
 
@@ -290,7 +301,11 @@ def _run_of_verdicts(client: Client, agent: str) -> Run:
 
 
 def _only_agent(runs: Sequence[Run], current: PolicySet) -> str:
-    """Return the agent that needs a file. One with a file of its own comes last, and a shipped one must be named."""
+    """Return the agent to draft for if --agent is omitted, or raise `CallerError` unless there is exactly one.
+
+    Agents without a file of their own are preferred. The sample agents, whose policies ship with the product, are never
+    chosen.
+    """
     shipped = parse_policy(read_policy(SHIPPED_DIRECTORY))
     callers = _agents_in(runs)
     names = [name for name in callers if not shipped.own_file(name)]

@@ -1,4 +1,13 @@
-"""The `acp sidecar` command, and `acp sidecar token`, which manages the tokens of its callers."""
+"""The `acp sidecar` command, and `acp sidecar token`, which manages the tokens of its callers.
+
+The sidecar is the service on an agent's host. It keeps a copy of the *status list*, in which a quorum names the stopped
+and restricted agents, and it requests a permit from the voters for each tool call. Both jobs are implemented in
+`replication.enforcer`. This module checks the options and starts the parts that they ask for.
+
+The checks matter because an agent's name selects its policy and its holds, so a caller must not be free to choose it.
+Each address, or *listener*, therefore either fixes the name or demands a token. Only a Unix socket may accept any name
+without one.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +147,7 @@ def sidecar(
 
 async def _limit_log(file: Path) -> None:
     """Rotate the log file of a local cluster's sidecar, which is on the nodes' volume. Other sidecars have none."""
-    while file.exists():  # One system call.
+    while file.exists():  # This is one system call, so it does not hold up the event loop.
         rotate(file, max_bytes=8 * 2**20)
         await asyncio.sleep(10)
 
@@ -158,7 +167,7 @@ def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | N
             listeners.append(_listener(pair[2], "--agent", pair[1]))
         else:
             names.append(text)
-    if len(names) > (listen is not None):
+    if len(names) > (0 if listen is None else 1):  # A name without an address belongs to --listen.
         raise CallerError(
             f"--agent {names[-1]!s:.100} has no address of its own. Use --agent NAME=ADDRESS or --listen."
         )

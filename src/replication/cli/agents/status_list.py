@@ -1,6 +1,10 @@
-"""The `acp service publish` command, which copies the status list from the cluster to a web server's directory.
+"""The `acp service publish` command, and the Prometheus metrics that it shares with `acp sidecar`.
 
-This command and `acp sidecar` can export the Prometheus metrics that `METRICS` lists.
+The *status list* is the list of all stopped and restricted agents, signed by a quorum. The command copies it from the
+cluster to a web server's directory, so that sidecars can follow that mirror instead of the nodes.
+
+A sidecar blocks every agent once its copy is too old, so operators need an alert before that happens. `serve_metrics`
+exports the age of each list, along with the other `METRICS`.
 """
 
 from __future__ import annotations
@@ -87,11 +91,12 @@ def publish(
 
     async def work() -> None:
         async with AsyncClient(config) as client:
+            # `run` takes a function that returns the sources. Unlike a lambda, `copy` is bound to this loop's source.
             steps = [watcher.run([source].copy) for source, watcher in watchers.items()]
             if listen is not None:
                 steps.append(serve_mirror(listen, output_dir))
             if metrics is not None:
-                steps.append(serve_metrics(metrics, syncs.copy))
+                steps.append(serve_metrics(metrics, lambda: syncs))
             steps.append(notify_unless_start_fails())
             await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known)), *steps)
 

@@ -1,4 +1,13 @@
-"""Finds and reads the archives and exports that a command is given, or that are on this host."""
+"""Finds and reads the files that hold parts of the audit log, for the commands that verify it or look up old decisions.
+
+An *export* is the output of `acp audit export`. An *archive* is a compressed export of old blocks, which each node
+writes before it deletes them. A command either gets such files as arguments, which `expand` puts in order, or finds the
+archives of this host's nodes with `local_archives`.
+
+An epoch is *outgrown* if the cluster has since become so large that its tolerated faulty voters could have signed that
+epoch's blocks alone. Those signatures no longer prove anything, so `confirm_early_blocks` follows the hash chain back
+to such blocks from a later one.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +77,7 @@ def naming(path: Path) -> Iterator[None]:
         yield
     except VerificationError as error:
         is_damaged = path.suffix == ".gz" and not isinstance(error, OutgrownError)
-        advice = ". Replace the file with another voter's archive of the same blocks." * is_damaged
+        advice = ". Replace the file with another voter's archive of the same blocks." if is_damaged else ""
         raise VerificationError(f"{path}: {error}{advice}") from error
 
 
@@ -150,8 +159,8 @@ def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:
             archives.update(found)
         elif path.is_file():
             with naming(path):
-                first = read(next(read_lines(path), b""), Export, "the file is not an archive or an export: ")
-            archives.add(Archive(first.checkpoint and first.checkpoint + 1, first.height, "", path.resolve()))
+                header = read(next(read_lines(path), b""), Export, "the file is not an archive or an export: ")
+            archives.add(Archive(header.checkpoint + 1 if header.checkpoint else 0, header.height, "", path.resolve()))
         else:  # A pipe can be read only once, so it is taken to have the newest blocks.
             archives.add(Archive(sys.maxsize, sys.maxsize, "", path))
     return sorted(archives)

@@ -99,6 +99,8 @@ def _follow_entries(client: Client, start: int | None, limit: int | None, kind: 
 def _watch_with_retry(client: Client, next_sequence: int) -> Iterator[EntryInfo]:
     """Yield audit entries starting at `next_sequence`, retrying indefinitely while no node is reachable."""
     is_disconnected = False
+    # A restore of the only voter rewrites the end of the log, and reuses its sequence numbers. `repaired` identifies
+    # the latest such repair that was known at the previous entry, so that `resume_at` can go back to a newer one.
     epochs = client.config.genesis and client.epoch_chain()
     repaired = epochs.latest.repaired if epochs else 0
     while True:

@@ -1,4 +1,11 @@
-"""The input of a report, from one node of a running cluster or from exports, and from archives."""
+"""Collects the audit entries for `acp audit report`, either from a running cluster or from exported files.
+
+`load_from_cluster` reads one node's log without verifying it, and adds the current health of the cluster.
+`load_from_exports` works offline, and verifies every file that it uses. Both return a `ReportInput`.
+
+Nodes move old blocks into archives, so either source may lack the older part of the requested range. `_add_exports`
+fills that part from the available archives, and whatever is still missing is reported as the *gap*.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +105,7 @@ async def load_from_cluster(
         client.epoch_chain().require_supported()
     start = max(0, head.audit_size - last)
     entries = []
-    for event_type in HISTORY_EVENT_TYPES:
+    for event_type in HISTORY_EVENT_TYPES:  # Earlier entries still say who the voters are, and which have equivocated.
         entries += await _read_entries(client, node, range(start), event_type, MAX_HISTORY_ENTRIES)
     entries += await _read_entries(client, node, range(start, head.audit_size), "", last)
     collected = ExportedEntries(last)
@@ -163,9 +170,9 @@ def _read_export(path: Path, known: EpochChain, last: int) -> tuple[ExportedEntr
 
 def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], known: EpochChain, last: int, size: int) -> None:
     """Fill the gaps below `size` from the newest exports. Another copy takes the place of a damaged file."""
-    finished = set[tuple[int, int]]()
+    finished = set[tuple[int, int]]()  # The ranges of blocks of which one copy has been read.
     for export in sorted(exports, key=lambda export: export.last, reverse=True):
-        if export[:2] in finished or not _gap(entries, size):
+        if (export.first, export.last) in finished or not _gap(entries, size):
             continue
         try:
             found, verified = _read_export(export.path, known, last)
@@ -174,11 +181,12 @@ def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], known: Ep
             continue
         if verified.size <= entries.start:
             return
-        finished.add(export[:2])
+        finished.add((export.first, export.last))
         entries.add((entry for entry in found.entries if entry.sequence < size), found.evidence)
 
 
 def _gap(entries: ExportedEntries, size: int) -> int:
+    """Return how many entries of the report's range, which ends before `size`, have not been collected."""
     return size - entries.start - sum(entry.sequence >= entries.start for entry in entries.entries)
 
 

@@ -1,4 +1,9 @@
-"""The `acp audit stream` command."""
+"""The `acp audit stream` command, which feeds tool calls and decisions to a security monitoring system.
+
+The events follow the Open Cybersecurity Schema Framework (OCSF). `DecisionLog` reads them from the voters in batches,
+each with a *cursor*, which is the position from which a later run resumes. `_Sink` writes a batch before it saves the
+cursor, so a crash can repeat events, but cannot lose any.
+"""
 
 from __future__ import annotations
 

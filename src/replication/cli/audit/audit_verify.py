@@ -1,4 +1,9 @@
-"""The `acp audit verify` command, which verifies and compares the nodes' copies of the audit log."""
+"""The `acp audit verify` command, which verifies and compares the nodes' copies of the audit log.
+
+The command first asks each node how many entries it has, so that it can tell a node that lags from a log that grew
+during the download. It then fetches and verifies each copy as a `LogCopy`, and `_report` compares that copy with all
+others.
+"""
 
 from __future__ import annotations
 

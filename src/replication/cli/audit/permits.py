@@ -1,4 +1,10 @@
-"""The `acp permits` command, which lists, follows and verifies the voters' verdicts on tool calls."""
+"""The `acp permits` command, which lists, follows and verifies the voters' verdicts on tool calls.
+
+Each voter keeps its verdicts in a log of its own, so the command asks all voters and combines their answers into calls.
+It has three modes. `_list` shows recent calls, and fetches the proofs that their verdicts are committed to the audit
+log. `_check` does the same for permits that an application has saved. `_follow` streams new calls without proofs. The
+output is built in `replication.cli.common.permit_views`.
+"""
 
 from __future__ import annotations
 
@@ -161,6 +167,7 @@ async def _list(
         reporting = {item.voter for call in calls for item in call.verdicts}
         panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
         audit = await audit_calls(panel, calls)
+        # With --findings, the summary also counts the matching calls that the table has no room for.
         whole = await latest_calls(client, selection, MAX_CALLS) if with_findings and page.next else None
     silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
     problems = {**silent, **page.problems}
@@ -177,7 +184,7 @@ async def _list(
     )
     result.messages = [
         *result.messages,
-        *filter(None, (ARGUMENTS_OFF * page.omits_arguments, describe_retention(page))),
+        *filter(None, (ARGUMENTS_OFF if page.omits_arguments else "", describe_retention(page))),
     ]
     if whole and whole.next:
         result.messages = [*result.messages, f"The summary covers only the latest {len(whole.calls):,} calls."]
@@ -243,6 +250,7 @@ async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> Asy
         note(f"{voter}: {problem}")
 
     async with client:
+        # `follow_calls` starts at a time, so find the newest call that is too old to show, and start just after it.
         recent = (await latest_calls(client, selection, count + 1)).calls if count else ()
         has_one_voter = len({endpoint.voter_id for endpoint in client.endpoints}) == 1
         if skipped := [call for call in recent if call.is_confirmed or has_one_voter][count:]:

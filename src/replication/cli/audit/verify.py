@@ -1,4 +1,15 @@
-"""The `acp verify` command."""
+"""The `acp verify` command, with which an auditor checks a file offline, trusting only the genesis file.
+
+The command accepts three kinds of input, and tells them apart by their content:
+
+- The audit log, as exports and archives. Several files are verified as one hash chain.
+- The proofs of verdicts on tool calls that `acp permits --output` has saved.
+- A decision certificate, which proves one decision.
+
+The log may also follow one of the other two on the command line. It is then verified first, because a proof from the
+time when the cluster had very few voters counts only if the log confirms its block. The checks themselves are in
+`replication.protocol.verify`.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +101,7 @@ def verify(
         known.learn(load_epochs(epochs, trusted))
     warn_of_sole_voter(known)
     files = files or []
+    # A pipe can be read only once, so it cannot be inspected here. With other files, it is taken to be part of the log.
     is_log = not files or files[0].is_dir() or (_is_export_file(files[0]) if files[0].is_file() else len(files) > 1)
     logs = files if is_log else files[1:]
     if is_log or logs:
@@ -102,6 +114,7 @@ def verify(
     if is_export(first):  # The export comes from a pipe.
         return _export_result(verify_export(chain([first], lines), trusted, known))
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
+    # Canonical JSON sorts its keys, which puts the type of a `PermitAudit` last.
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
         with upgrade_if_newer(content, trusted, known):
             audit = read(content, PermitAudit)

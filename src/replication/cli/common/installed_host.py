@@ -1,8 +1,12 @@
-"""The commands that root runs on a host that `deploy/systemd/install.sh` has prepared.
+"""Performs `acp join` and `acp admin issuer` for root, on a host that `deploy/systemd/install.sh` has prepared.
+
+On such a host, each service has its own system user and directory, and one `sudo acp join` is meant to leave the
+service running. That needs root, but root should not handle what the network or a compromised service supplies. The
+work is therefore divided.
 
 Root reads the operator's input, writes /etc/acp and runs systemctl. A child process with the service's user does
-everything that involves the network or the service's directory, and returns its result as JSON. Another child
-process reads the root CA's key, so that no process of a service's user inherits that key in its memory.
+everything that involves the network or the service's directory, and returns its result as JSON (see `run_as`). Another
+child process reads the root CA's key, so that no process of a service's user inherits that key in its memory.
 """
 
 from __future__ import annotations
@@ -160,6 +164,7 @@ def _join_with(
     unit_options: str | None,
     run: Callable[[JoinOptions], CommandResult],
 ) -> CommandResult:
+    """Make one attempt to join, and start the service. Raise `_StaleTokenError` to wait for another token."""
     check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
     service = host_services.select_service(token.role, token.name, viewer)
     words, credentials = _parse_unit_options(service, unit_options)
@@ -240,8 +245,9 @@ def _parse_unit_options(service: Service, text: str | None) -> tuple[list[str] |
         return None, {}
     if text is None and service.options_file.exists():
         return None, {}
+    default = SIDECAR_OPTIONS if service == SIDECAR else ""
     try:
-        words = shlex.split(text if text is not None else SIDECAR_OPTIONS if service == SIDECAR else "")
+        words = shlex.split(default if text is None else text)
     except ValueError as error:
         raise CallerError(f"Cannot parse --options: {error}. Check the quotes.") from error
     host_services.format_options(words)
@@ -271,6 +277,7 @@ def _parse_command(name: str, words: Sequence[str]) -> dict[str, Any]:
 
 def _with_credentials(service: Service, words: Sequence[str]) -> tuple[list[str], dict[str, Path]]:
     """Replace the paths of the console's TLS files with the paths at which systemd provides them."""
+    # `--tls-key=FILE` becomes two words, so that the loop has to handle only one spelling.
     result = [part for word in words for part in (word.split("=", 1) if word.startswith(_CONSOLE_FILES) else [word])]
     credentials = {}
     for index, option in enumerate(result[:-1]):

@@ -1,8 +1,11 @@
-"""Signing with an approver's device key that is stored in a file.
+"""Signs an approver's votes and other statements with a device key that is stored in a file.
 
-The key signs only data on which f + 1 voters agree, and a command reports success only after f + 1 voters confirm the
-commit. A single compromised node could otherwise show a harmless proposal with the digest of another proposal, or
-falsely report that a stolen device was removed.
+An approver is a human who votes with a key of their own instead of through a node. The commands that take --device open
+that key as a `KeyFile`, sign a statement locally, and submit it to the voters.
+
+The key signs only data on which f + 1 voters agree, because at least one of them is correct. For the same reason, a
+command reports success only after f + 1 voters confirm the commit. A single compromised node could otherwise show a
+harmless proposal with the digest of another proposal, or falsely report that a stolen device was removed.
 """
 
 from __future__ import annotations

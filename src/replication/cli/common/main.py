@@ -1,4 +1,10 @@
-"""The `acp` command table, and the conversion of exceptions to error messages and exit codes."""
+"""Turns a command line into a call of one command function, and any exception into a message and an exit code.
+
+`COMMANDS` names the function of every command as text, because importing all of them would make each start slow.
+`application` builds the typer application from that table, and imports only the command that the user has named. `main`
+runs it, and reports a failure with `format_error` and `exit_code`. The `acp-harness` program calls `main` too, with a
+table of its own.
+"""
 
 from __future__ import annotations
 
@@ -431,7 +437,7 @@ def application(words: Sequence[str] | None = None, commands: Commands = COMMAND
                 groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
                 continue
             command = _load(location) if is_named(name) else _placeholder
-            if any(other.startswith(f"{name} ") for other in rows):
+            if any(other.startswith(f"{name} ") for other in rows):  # A command with subcommands, like `acp sidecar`.
                 callback = _unless_subcommand(command)
                 groups[name] = typer.Typer(cls=GroupWithExamples, callback=callback, invoke_without_command=True)
                 groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
@@ -473,6 +479,7 @@ def _unless_subcommand(command: Callable[..., Any]) -> Callable[..., Any]:
             raise CallerError(f"Options must follow the subcommand. Move them after {ctx.invoked_subcommand}.")
         return None
 
+    # typer finds the options in the signature, so the wrapper has to declare the command's parameters and its own.
     context = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
     parameters = [context, *inspect.signature(command).parameters.values()]
     vars(run)["__signature__"] = inspect.Signature(parameters)
@@ -521,7 +528,7 @@ def main(
         is_bare = commands is COMMANDS and not words and COMPLETION_VARIABLE not in os.environ
         if is_bare and _has_default_cluster():
             words = ["proposal", "list", "--open"]  # more useful than the help when a cluster is configured
-        # bash, or other shells
+        # During completion, bash passes the unfinished line in the first variable, and other shells in the second.
         partial_line = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
         app = application(partial_line.split()[1:] if COMPLETION_VARIABLE in os.environ else words, commands, about)
         code = typer.main.get_command(app)(args=words, prog_name=name, standalone_mode=False)

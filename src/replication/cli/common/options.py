@@ -1,5 +1,9 @@
 """Options that commands share, and the adapter that turns a function into a typer command.
 
+Most commands have to find a cluster and the credentials for it. `ConnectionOptions` does that, from --dir, --node-dir,
+the environment or the working directory. Commands that verify offline need only a genesis file that the user trusts,
+which `load_trusted_genesis` finds.
+
 A command that connects to a cluster takes ``client: Client`` as its first parameter, or ``options: ConnectionOptions``
 if it needs the connection settings. `as_command` then adds the connection options. It also adds --json to every command
 that returns a `CommandResult`.
@@ -295,7 +299,7 @@ class ConnectionOptions:
         config = self._resolve()
         if self.node:
             first = self._endpoint_of(self.node, config)
-        elif not config.discover_voters:
+        elif not config.discover_voters:  # The configuration is already limited to one node, as by --node-dir.
             first = config.single()
         else:
             return config, ""
@@ -559,6 +563,7 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
         with options.open() if first == "client" else nullcontext(options) as first_argument:
             return print_results(function(first_argument, **values), as_json=as_json)
 
+    # typer finds the options in the signature, so `run` has to declare the parameters that it receives in `values`.
     parameters = [
         item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*map(_with_typer_info, declared), *shared)
     ]

@@ -129,6 +129,7 @@ async def stream_to_stdout(lines: bytes) -> None:
         raise BrokenPipeError
     remaining = memoryview(lines)
     while remaining:
+        # A pipe that is ready accepts `PIPE_BUF` bytes without blocking, but possibly no more.
         if readiness.poll(0):
             remaining = remaining[os.write(descriptor, remaining if is_file else remaining[: select.PIPE_BUF]) :]
         else:
@@ -304,7 +305,7 @@ class ResponsiveTable:
         available -= GAP * (len(columns) - 1)
         if sum(min_widths) > available:
             return None
-        for _ in range(sum(widths) - available):
+        for _ in range(sum(widths) - available):  # Take one character at a time from the widest column that has one.
             _, widest = max((width, number) for number, width in enumerate(widths) if width > min_widths[number])
             widths[widest] -= 1
         return widths
@@ -348,7 +349,9 @@ def styled(cell: object) -> Text:
         return Text(printable_json(json.dumps(cell, ensure_ascii=False, sort_keys=True)))
     if isinstance(cell, list | tuple):
         return Text("\n").join(map(styled, cell))
-    text = "yes" if cell is True else "no" if cell is False else "" if cell is None else str(cell)
+    if isinstance(cell, bool):
+        cell = "yes" if cell else "no"
+    text = "" if cell is None else str(cell)
     return Text(printable(text), style=_STYLES.get(text, ""))
 
 

@@ -1,4 +1,13 @@
-"""The tables, lines and JSON documents in which `acp permits` and `acp verify` show tool calls."""
+"""The tables, lines and JSON documents in which `acp permits` and `acp verify` show tool calls.
+
+A tool call does not pass through the audit log. Each voter signs a *verdict* on it, keeps that in a log of its own, and
+commits its verdicts to the audit log within an hour. A `PermitAudit` has the proofs of those commitments.
+`audit_report` verifies them, and shows for each call what the voters decided, and as its *audit status*, how much of
+that is proved.
+
+Two marks tell the reader what to distrust. OUTVOTED is a call that a quorum allowed although a voter objected.
+UNCONFIRMED is a call that at most f voters report, so that faulty voters could have invented it.
+"""
 
 from __future__ import annotations
 
@@ -155,7 +164,7 @@ def call_document(call: LoggedCall) -> dict[str, object]:
 def call_line(call: LoggedCall) -> str:
     """Describe a call in one line. The reasons are free text, so they come last."""
     votes = "; ".join(f"{value}: {voters}" for value in _VALUES if (voters := _voters_with(call, value)))
-    if len({item.value for item in call.verdicts}) == 1 < len(call.verdicts):
+    if len({item.value for item in call.verdicts}) == 1 and len(call.verdicts) > 1:
         votes = f"{len(call.verdicts)} voters"
     outcome = " ".join(_outcome_lines(call))
     review = call.proposal_id and f"; {call.proposal_id}"
@@ -181,17 +190,18 @@ def finding_lines(call: LoggedCall) -> Iterator[RenderableType]:
 
 
 def _describe_review(report: CertificateReport) -> str:
+    """Say how the review of a call ended, and name the voters and approvers who voted for that result."""
     side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
     names = " ".join(
         voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
     )
     is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED, TallyCause.LIMIT)
     outcome = report.cause.value if is_canceled else word_for(report.action, report.decision).replace("_", " ")
-    return f"{report.proposal_id} {outcome}{names and f' by {names}'}"
+    return f"{report.proposal_id} {outcome}{f' by {names}' if names else ''}"
 
 
 def _row(call: LoggedCall, audited: Iterable[AuditedVerdict], decisions: Mapping[str, str]) -> tuple[object, ...]:
-    # An invented call can name the digest of a real call.
+    # An invented call can name the digest of a real call, and must not be shown with the review of that call.
     review = decisions.get(call.request, "") if call.is_confirmed or call.proposal_id else ""
     return (
         moment(call.time_ms),
@@ -221,7 +231,7 @@ def _brief_row(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> tuple[obj
 def _timeline_lines(call: LoggedCall, audited: Iterable[AuditedVerdict]) -> Iterator[str]:
     notes = (
         call.proposal_id,
-        "arguments shortened" * call.is_shortened,
+        "arguments shortened" if call.is_shortened else "",
         *_dissent(call),
         *_unusual_statuses(call, audited),
     )
@@ -246,7 +256,8 @@ def _dissent(call: LoggedCall) -> list[str]:
 
 def _outcome_lines(call: LoggedCall) -> list[str]:
     outcome = label(call.shown_outcome, is_shadow=call.is_shadow)
-    return [outcome, *["OUTVOTED"] * bool(call.outvoted), *["UNCONFIRMED"] * (not call.is_confirmed)]
+    marks = {"OUTVOTED": call.outvoted, "UNCONFIRMED": not call.is_confirmed}
+    return [outcome, *(mark for mark, applies in marks.items() if applies)]
 
 
 def _voters_with(call: LoggedCall, value: VerdictValue) -> str:

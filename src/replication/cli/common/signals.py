@@ -1,7 +1,11 @@
-"""Graceful handling of Ctrl-C, SIGTERM and SIGHUP.
+"""Lets a command stop cleanly on Ctrl-C, SIGTERM and SIGHUP.
 
 By default, Python raises `KeyboardInterrupt` at an arbitrary point. Inside a gRPC callback, the exception is swallowed
 or aborts the process. While nodes are starting or stopping, it leaves some of them running.
+
+Asynchronous code therefore runs in a `StoppableRunner`, usually through `until_stopped` or `run_service`, which turns a
+signal into the cancellation of a task. Blocking code uses `interruptible`, and a parent that only waits for its child
+uses `forwarding_signals`.
 """
 
 from __future__ import annotations

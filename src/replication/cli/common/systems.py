@@ -1,4 +1,8 @@
-"""The commands that need Linux, and the container that runs `acp dev` on other systems."""
+"""Tells a user of macOS or Windows how to run `acp dev` in a container, when a command cannot run on their system.
+
+`main` asks `is_supported` before it imports a command. The commands that start or stop nodes or agents need Linux. The
+others also run on macOS, and none runs on Windows.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
-"""Terminal rendering of proposals.
+"""Shows proposals in the terminal, so that a voter or an approver can read what they are deciding.
 
-With --json, commands print all fields of `ProposalInfo` and do not use this module.
+`render_proposal` is the full view of `acp show`, and `render_review` is the shorter one that `acp approve` prints
+before it asks. `list_row` and `inbox_row` are the rows of `acp proposal list`. The phrases come from
+`replication.ui.text`, which the console uses too, and this module arranges them in tables. With --json, commands print
+the fields of `ProposalInfo` instead.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ def _proposal_fields(
         "proposal": proposal.id,
         "summary": description.headline,
         **({} if description.call is None else call_fields(description.call)),
+        # The stored form of the agent's name appears only if it differs from the displayed form.
         "agent": proposal.target if decode_name(proposal.target) != proposal.target else "",
         "changes": [f"{name}: from {old} to {new}" for name, old, new in description.differences],
         "releases": ended_holds(proposal),
@@ -78,7 +82,10 @@ def call_fields(call: ProposedCall) -> dict[str, object]:
 
 
 def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
-    """Describe the human approvals that the nodes wait for. Return "" if the connected node follows no approvers."""
+    """Describe the human approvals that the nodes wait for. Return "" if the connected node follows no approvers.
+
+    A voter *follows* a group of approvers if it waits for their votes on whatever its policy leaves undecided.
+    """
     if proposal.decided or (cluster := client.status()).approver_policy is None:
         return ""
     return status.describe_awaited_approvals(proposal, survey_policies(client, cluster), client.approvers(), cluster.f)
@@ -111,7 +118,7 @@ def render_proposal(
     votes += [
         (
             status.on_behalf(vote.voter_id, vote.requested_by),
-            label(word(vote.value)) + " (late)" * vote.late,
+            label(word(vote.value)) + (" (late)" if vote.late else ""),
             ago(vote.voted_ms),
             vote.reason,
         )
@@ -170,7 +177,7 @@ def finding_sections(sections: Sequence[ShownFindings]) -> Iterator[RenderableTy
     for voters, lines, user_message, quoted, first_message in sections:
         yield ""
         yield "Findings signed by " + (
-            f"{len(voters)} voters" if len(sections) == 1 < len(voters) else ", ".join(voters)
+            f"{len(voters)} voters" if len(sections) == 1 and len(voters) > 1 else ", ".join(voters)
         )
         if first_message:
             yield Verbatim([concat("  User's first message: ", first_message)])

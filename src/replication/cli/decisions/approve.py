@@ -1,4 +1,12 @@
-"""The commands `acp approve` and `acp deny`, which decide on pending tool calls and on grants."""
+"""The commands `acp approve` and `acp deny`, with which a human decides on a tool call that went to review.
+
+Such a call is an open proposal. A `_ReviewSession` shows it, asks for confirmation and votes, either for one ID or for
+each call that waits for the user. A `Decider` casts the vote, as an operator of voters or as an approver with a device
+key.
+
+An approver who does not want to be asked about the same value again can add a *grant*, which approves that value, such
+as an email address, until a date. A grant is a proposal of its own, so one answer can lead to several votes.
+"""
 
 from __future__ import annotations
 

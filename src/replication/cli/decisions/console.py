@@ -1,4 +1,9 @@
-"""The `acp console` command."""
+"""The `acp console` command, which serves the web console in one of two ways.
+
+A *local* console is for one operator on this host, who signs in with a link and can cast the vote of a selected voter.
+A *shared* console, which --origin selects, is a site on which approvers sign votes with their own devices. It must have
+no voter's credentials, so it runs as a viewer. The server itself is in `replication.ui.console`.
+"""
 
 from __future__ import annotations
 

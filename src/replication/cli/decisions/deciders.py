@@ -1,4 +1,8 @@
-"""The identities under which the user of `acp approve`, `acp deny` and `acp grants` acts.
+"""Casts the votes of `acp approve` and `acp deny`, and the revocations of `acp grants`, under the user's identity.
+
+A user acts either as an operator, who tells their own nodes how to vote, or as an approver, who signs with a device
+key. `decider_for` returns an `OperatorDecider` or an `ApproverDecider`, which have the same methods, so the commands
+need not know the difference.
 
 The user sees a proposal as f + 1 voters report it, or as the only node that will vote reports it. Another node
 therefore cannot show a harmless call in place of the one that gets the vote.
@@ -147,6 +151,7 @@ def _at_each(voters: Sequence[str], request: Callable[[str], T]) -> list[T]:
 
 
 def _attempt(request: Callable[[str], T], voter: str) -> T | ReplicationError:
+    """Return a voter's response or error. A node that lags may not know the proposal yet, so it gets a few seconds."""
     deadline = time.monotonic() + CATCH_UP_SECONDS
     while True:
         try:

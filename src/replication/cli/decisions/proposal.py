@@ -52,6 +52,7 @@ def list_proposals(
 
 def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str) -> CommandResult:
     """Return the most urgent open proposals, with the commands that vote on the first one."""
+    # A client with only one node belongs to that node's operator, so the proposals that lack its vote come first.
     own_id = client.config.endpoints[0].voter_id if len(client.config.endpoints) == 1 else ""
     proposals = sorted(listed, key=lambda item: (item.vote_of(own_id) is not None, urgency(item)))
     if not proposals:

@@ -35,7 +35,7 @@ def receipt(
     """
     with options.open() as client:
         membership = client.voters()
-        proven = None
+        proven = None  # The verified decision if an executor signs the receipt here, or None if a node signs it.
         if options.node_dir is not None:  # sign only for the decision that the verified certificate proves
             name = executor_name(client.config)
             key = SigningKey.load(options.node_dir / "signing.pem")

@@ -1,4 +1,11 @@
-"""The `acp propose` command, and helpers for the other commands that write to a proposal."""
+"""The `acp propose` command, which asks the voters to decide on an action such as a quarantine.
+
+Most of the checks here concern a release. Quarantines, terminations and restrictions accumulate on an agent as *holds*,
+and a release ends those whose proposal number is at most its `seen` value. It therefore cannot end a newer hold that
+its proposer did not know about.
+
+`acp vote` and the `acp admin` commands use the helpers of this module to submit a proposal or to report its result.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The `acp service execute` command, which runs an executor."""
+"""The `acp service execute` command, which runs an executor.
+
+The cluster only decides. An *executor* is the process that acts on an approved decision, for example by deleting a
+terminated agent's pod, and reports the outcome in a signed receipt. This module checks the options and assembles the
+`Executor` of `replication.admin.executor`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The `acp dev` command, which runs a development cluster with a sidecar and the console."""
+"""The `acp dev` command, which gives a developer a complete cluster to try an agent against, in one terminal.
+
+It creates and starts the voters and the sidecar as `acp up` does. Until Ctrl-C, it then serves the console, and runs
+the tasks of `dev_policy`, which reload the policy and print the calls that need attention. `dev_sample` has the agent
+of --sample, and `dev_container` has the additions for a cluster that runs in a container.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +109,7 @@ def dev(
     if open_browser:
         sign_in.require_browser()
     sidecar = sidecar_address(directory)
-    parse_listeners(listen, [], None)
+    parse_listeners(listen, [], None)  # Reject an invalid --listen before anything is created.
     with interruptible(), claim(directory):
         with interruptible():  # A signal that a library has discarded must take effect before any node starts.
             is_new = not (directory / "genesis.json").exists()
@@ -146,8 +151,8 @@ def dev(
             def announce(link: str, is_first: bool) -> None:
                 if as_json:
                     line = CommandResult(document | {"url": link.rpartition("/enter")[0], "link": link})
-                    print_results(iter([line]), as_json=True)
-                    note(*warnings * is_first)
+                    print_results(iter([line]), as_json=True)  # The results of an iterator get one line each.
+                    note(*(warnings if is_first else []))
                 else:
                     _print_link(link, introduction if is_first else [])
                 if open_browser:
@@ -208,7 +213,7 @@ def _refuse_cluster_options(ctx: typer.Context) -> None:
 
 
 def _describe(directory: Path, first: NodeDirectory) -> Iterator[str]:
-    recordings = ", with the recorded calls and conversations" * read_config(first.config).permits.record
+    recordings = ", with the recorded calls and conversations" if read_config(first.config).permits.record else ""
     yield f"State{recordings} (delete it to start over): {directory}"
     if source := followed_source(first.path):
         yield f"Policy (reloaded when you save it): {source}"

@@ -1,4 +1,8 @@
-"""How an agent on the host reaches `acp dev` in a container."""
+"""Lets an agent on the host reach `acp dev` in a container, which is how it runs on macOS and Windows.
+
+Such an agent cannot use the sidecar's Unix socket, so it needs a TCP address and a token. This module creates the
+token, and the instructions that `acp dev` prints for setting both.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What `acp dev` does about the policy while it runs: it reloads on save, and prints the calls that need attention."""
+"""The background tasks with which `acp dev` shows a developer the effect of their policy.
+
+`reload_on_save` installs each saved version of the policy. `print_pending_calls` announces the calls that wait for a
+human. `print_shadow_calls` is for a policy in *shadow mode*, which lets every call run, and prints those that the
+policy would have stopped.
+"""
 
 from __future__ import annotations
 

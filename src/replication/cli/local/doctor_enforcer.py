@@ -1,4 +1,8 @@
-"""The checks of `acp doctor` on the directory of an enforcement point."""
+"""The checks of `acp doctor` on a sidecar's directory, which find out why that sidecar cannot get permits.
+
+The nodes know a sidecar as an *enforcement point*, and its TLS certificate has the role `enforcer`. The checks cover
+its database of calls, the validity of that certificate, and whether each node still accepts it.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
 
 
 def _repaired_epoch(directory: Path) -> int:
+    """Return the epoch of the cluster's latest clock repair according to the status list, or 0."""
     try:
         return Gate.from_directory(directory).voters().repaired
     except ReplicationError:  # Another check reports the status list.
@@ -68,6 +73,7 @@ def _is_readable(path: Path) -> bool:
 def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: float) -> Iterator[DoctorFinding]:
     """Report each node that does not serve the enforcer. Only a node knows which TLS certificates it has revoked."""
     problems = map_in_threads(partial(_refusal, config, seconds), nodes)
+    # If a third of the nodes refuse, that is more than the f faults that a cluster tolerates.
     is_critical = 3 * sum(map(bool, problems)) >= len(nodes)
     for node, problem in zip(nodes, problems, strict=True):
         if problem:

@@ -35,7 +35,7 @@ def check_stopped_policies(directory: Path | None, running: Collection[str]) -> 
         try:
             files = SourceFiles.read(node_dir / config.policy.file).copy if config.policy.file else {}
             key = config.policy, frozenset(files.items())
-            if key not in loaded:
+            if key not in loaded:  # Local nodes usually have identical policies, which are loaded only once.
                 require_loadable(config.policy, node_dir)
             loaded.add(key)
         except PolicyError as error:

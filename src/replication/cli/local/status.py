@@ -1,4 +1,12 @@
-"""The `acp status` command, which shows the health of a cluster."""
+"""The `acp status` command, which says whether agents' tool calls work, and shows the state of each node.
+
+One node's view could be stale or false, so the command asks every node for its status, and merges the answers. It also
+runs the examination of `acp doctor`, because nodes that are all up can still fail to give permits. The result is the
+`Availability` in the first line, which also sets the exit code.
+
+The command can also print the *epoch pin*, which identifies the current voters and rules. A verifier that gets the pin
+with --epoch rejects blocks that were signed with keys which have since been retired.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +113,7 @@ def status(
         # A voter's last endpoint is examined, and a configured endpoint takes precedence over the voter's own address.
         config = replace(client.config, endpoints=client.endpoints[::-1])
     findings = asyncio.run(_examine(config, statuses, options))
+    # A node's socket is two levels below its directory.
     pids = {voter: running_pid(socket.parents[1]) for voter, socket in client.config.sockets.items()}
     in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)

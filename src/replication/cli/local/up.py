@@ -1,4 +1,11 @@
-"""The `acp up` command, which starts a cluster on the local machine."""
+"""The `acp up` command, which runs all nodes of a cluster and a sidecar as processes on this machine.
+
+It has three steps, which `acp dev` uses too. `prepare_cluster` creates the cluster, or applies the options to an
+existing one. After the processes have started, `wait_for_cluster` waits until an agent could make a call. Without
+--detach, `keep_running` then watches the processes, and stops them at the end.
+
+The sidecar's directory is named `gate`, so `is_gate` tells its process from those of the nodes.
+"""
 
 from __future__ import annotations
 
@@ -129,10 +136,11 @@ def prepare_cluster(
             _require_same_cluster(directory, nodes, rules, base_port)
             _update_policy(directory, policy, approvers)
         else:
+            # `CLUSTER_NAME` marks a cluster of `acp dev`, whose default policy stops no call.
             default = SHADOW_FILE if name == CLUSTER_NAME else ENFORCING_FILE
             with nullcontext(policy) if policy else staged_default(directory, default) as chosen:
                 _create(directory, name, nodes, parse_policy(str(chosen), approvers), read_rules(rules), base_port)
-            if name == CLUSTER_NAME:  # This adds the shipped files.
+            if name == CLUSTER_NAME:  # This adds the policies of the sample agents.
                 _require_success(apply_cluster_policy(directory, list_node_dirs(directory), PolicyChange()))
             elif not policy:
                 note(f"The voters enforce {directory / default.name}. To change it, edit it and run: acp policy reload")
@@ -173,6 +181,7 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
 
 
 def _is_ahead(gate: Gate) -> bool:
+    """Return whether the status list is unusable because its time is ahead of this host's clock."""
     try:
         gate.voters()
     except ReplicationError as error:

@@ -1,4 +1,12 @@
-"""The `acp admin approvers invite` command, which sets up a phone through a shared console."""
+"""The `acp admin approvers invite` command, which sets up a phone through a shared console.
+
+The command and the console communicate through the console's directory. The command stores an invitation there, and
+shows its link as a QR code. The phone opens the link and generates a key, and the console saves the phone's enrollment
+request, for which the command has been waiting. The voters must still approve that request.
+
+On a host with the systemd units, root runs the command, and each step runs as the user of the console or of the node.
+Root takes the console's URL from its own configuration, because the console may be compromised.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The `acp admin issuer` commands, which create the issuer and manage its join tokens."""
+"""The `acp admin issuer` commands, which create the issuer and manage its join tokens.
+
+The *issuer* is the service that gives each host its TLS certificate, in exchange for a *join token* that `acp join`
+presents. It signs with an intermediate CA, so that the root key can stay offline. A `Delegation` is such an
+intermediate on its way from the root CA to the issuer. The *founders* are the voters and executors of a new cluster's
+genesis file.
+
+The commands work on the issuer's directory through `replication.admin.issuer.administration`. Without --issuer-dir,
+that is the directory of this host's systemd service, and `installed_host` switches to the service's user.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +116,7 @@ def create(
         )
     directory = IssuerDirectory(issuer_dir)
     administration.check_directories(directory, ca_dir)
+    # A repeated command needs no delegation, so it still works after the root CA has been moved offline.
     is_needed = is_ca_dir(ca_dir) or not directory.settings_file.exists()
     delegation = (
         administration.delegate(ca_dir, cluster, is_repeat=directory.settings_file.exists()) if is_needed else None
@@ -282,7 +292,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
             item["role"],
             item["agents"],
             item["service_account"] or item["token"],
-            "-".join(re.findall("....", item["key_digest"][:20])),
+            "-".join(re.findall("....", item["key_digest"][:20])),  # Groups of four digits are easier to compare.
             _format_time(item["certificate_expires_ms"]) if item["certificate_expires_ms"] else "",
             item["proposal_id"],
         )
@@ -299,6 +309,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
 
 
 def _describe(record: NameRecord) -> dict[str, Any]:
+    """Return a name of the issuer's registry as `acp admin issuer list --json` prints it."""
     grant = record.grant
     state = "none"
     if grant is not None and grant.is_used:

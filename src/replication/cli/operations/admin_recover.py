@@ -1,4 +1,10 @@
-"""The `acp admin recover` command, which prepares a successor for a cluster that has lost its quorum."""
+"""The `acp admin recover` command, which prepares a successor for a cluster that has lost its quorum.
+
+Without a quorum, a cluster cannot even vote to replace its lost voters, so the operators have to found a new one. The
+agents that were stopped must stay stopped. `prepare_recovery` therefore takes the holds, approvers and voting rules
+from what is left, such as backups, and writes them to a recovery file. This module establishes which old cluster to
+trust, and prints the result for the operators to check.
+"""
 
 from __future__ import annotations
 

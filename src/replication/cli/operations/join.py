@@ -1,4 +1,12 @@
-"""The `acp join` command, which makes a host a voter, an executor or a client with one token."""
+"""The `acp join` command, which makes a host a voter, an executor or a client with one token.
+
+The host presents the token to the *issuer*, which is the service that signs the cluster's TLS certificates.
+`replication.admin.issuer.joining` conducts that exchange. With --dir, the command calls it directly. Otherwise
+`installed_host` calls it as the user of a systemd service, and then starts the service.
+
+Much of what a new host learns comes from the issuer alone, so the output names the values that operators should
+compare.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The `acp node` commands, which run, check, back up and restore a single node."""
+"""The `acp node` commands, which run, check, back up and restore a single node.
+
+The work of a backup or a restore is done in `replication.admin.hosts`. A restore has two cases. Usually the restored
+node signs nothing until the other voters readmit it, because it has forgotten what it signed after the backup. In a
+cluster with only one voter, there are no others, so the command repairs the audit log itself with `only_voter`, and
+tells the operator what was lost.
+"""
 
 from __future__ import annotations
 
@@ -247,9 +253,10 @@ def restore(
     has_keys = all(path.exists() for path in NodeDirectory(node_dir).required)
     passphrase = cache(lambda: _passphrase(passphrase_file, new=has_keys))
     new_backup = _new_backup(ctx, output)
-    repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []
+    repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []  # `complete` adds one for the only voter.
 
     def complete(draft: backups.RestoreDraft) -> None:
+        """Refuse the restore or repair the only voter, while the node directory is still unchanged."""
         if (voter := only_voter.examine(draft, gate or ())) is None:
             backups.require_no_database(draft)
             entered.pop("node_dir", None)
@@ -351,6 +358,7 @@ def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> 
         yield f"  Kept the hold {hold.proposal_id}: {hold.action} {hold.target}"
     # A node that ran from a snapshot can be ahead of the source that has the lost decisions.
     lists = (source.items for source in voter.sources if not source.has_log)
+    # Look at each item on which the audit log and some status list disagree.
     for item in sorted({item for items in lists for item in {*log.items} ^ {*items}}, key=key_of):
         if isinstance(item, Approver) and item in log.items:
             yield f"warning: a status list lacks the approver {item.name} or one of their devices. Repeat any removal."

@@ -1,4 +1,8 @@
-"""The commands that pin and unpin the client keys that may cast a node's vote."""
+"""The commands `acp node pin` and `acp node unpin`, which let an operator cast a node's vote from another host.
+
+By default, a node accepts votes only on its local socket. A TLS certificate is not enough, because the CA can issue one
+for any name, so the node also has to list, or *pin*, the client's key in its own configuration.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The `acp service issue` command, which runs the issuer."""
+"""The `acp service issue` command, which runs the issuer.
+
+The issuer is the service that gives each host its TLS certificate in exchange for a join token, and later renews it.
+"""
 
 from __future__ import annotations
 
