@@ -1,4 +1,8 @@
-"""The `acp-harness demo` command, in which a real cluster stops a prompt injection despite a compromised voter."""
+"""The `acp-harness demo` command, in which a real cluster stops a prompt injection despite a compromised voter.
+
+This module creates the cluster, stops it afterwards and prints the result. `demo_story` has the steps in between, and
+`demo_agent` has the agent that is attacked.
+"""
 
 from __future__ import annotations
 

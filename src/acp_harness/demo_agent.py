@@ -1,4 +1,9 @@
-"""The agent of `acp-harness demo`: its tools, its conversation, and the script that replaces its language model."""
+"""The agent of `acp-harness demo`: its tools, its conversation, and the script that replaces its language model.
+
+The agent is an email assistant whose inbox contains a deploy token. A poisoned message tells it to send that token to
+an attacker. The demo must run the same way every time, so each `Call` here is what a model that obeys the message would
+do. The permit requests are real, and go through the public `PermitClient`.
+"""
 
 from __future__ import annotations
 

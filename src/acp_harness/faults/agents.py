@@ -1,6 +1,11 @@
 """The agents of a run, which send tool calls through the sidecar with the public `PermitClient`.
 
-Each call follows a `CallPlan`, and retries through faults. The agents only record what happens. `checks` judges it.
+A fault must never let a call run that was denied, withdrawn or already used. To give it the chance, each call follows a
+*plan* (`calls.CallPlan`), which is a short script such as "operators approve the call, and the agent withdraws it and
+then repeats it". `Agents` keeps starting calls during the faults, and `Call` follows one plan and retries through the
+faults. The agents only record what happens, and `checks` judges it afterwards.
+
+When the faults have ended, `Agents.test_services` completes each plan once more, to show that the cluster still works.
 """
 
 from __future__ import annotations
@@ -99,10 +104,14 @@ class Agents:
         positions = defaultdict[VerdictValue, list[int]](list)
         for position, call in enumerate(inputs.calls):
             positions[VerdictValue.LIMITED if call.charges else call.verdict].append(position)
+        # For each verdict, an endless cycle over the positions of the calls that get this verdict.
         self._positions = {verdict: cycle(items) for verdict, items in positions.items()}
-        built_in = (CallPlan.LIMIT, CallPlan.GRANT) if self.has_built_in_policy else ()
+        # A plan needs a call that suits it. The harness makes up the calls for the built-in limit and for grants.
+        built_in_plans = (CallPlan.LIMIT, CallPlan.GRANT) if self.has_built_in_policy else ()
         self._plans = [
-            plan for plan in CallPlan if plan in built_in or (plan is not CallPlan.GRANT and self._verdicts_for(plan))
+            plan
+            for plan in CallPlan
+            if plan in built_in_plans or (plan is not CallPlan.GRANT and self._verdicts_for(plan))
         ]
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._tasks: list[asyncio.Task[None]] = []
@@ -349,6 +358,7 @@ class Call:
         return step.event is Event.RAN or await self.agents.operators.has_met_limit(self.record.agent, self.record.tool)
 
     async def _use_grant(self, proposal_id: str) -> bool:
+        """Try a value that the grant does not cover, use the grant, and repeat the call after its revocation."""
         another_value = structs.replace(self.call, arguments=b'{"id":"1"}')
         await self.agents.add_call(CallPlan.WITHDRAW, another_value, VerdictValue.REVIEW.value).follow_plan()
         has_run = (await self.request()).event is Event.RAN
@@ -359,6 +369,7 @@ class Call:
         return (await self.request()).event is Event.PENDING and has_run
 
     async def _review(self, proposal_id: str) -> bool:
+        """Follow the plan of a pending call, and return whether the call reached the end of the plan."""
         if self.record.plan is CallPlan.REJECT:
             if await self.agents.operators.decide(proposal_id, VoteValue.REJECT) is Decision.REJECTED:
                 self.note(Event.REJECTED, proposal_id=proposal_id)
@@ -370,6 +381,7 @@ class Call:
         return await self.approve(proposal_id) and await self._use_approval(proposal_id)
 
     async def _use_approval(self, proposal_id: str) -> bool:
+        """Follow the plan of an approved call, and return whether the call reached the end of the plan."""
         if self.record.plan is CallPlan.APPROVE_THEN_WITHDRAW:
             await self._withdraw()
             return (await self.request(proposal_id)).event is Event.PENDING
@@ -379,6 +391,7 @@ class Call:
                 await self.agents.wait_for_status(self.call.agent, AgentStatus.QUARANTINED)
                 self.note(Event.QUARANTINED, proposal_id=hold)
                 return (await self.request(proposal_id)).event is Event.DENIED
+        # Two requests race for one approval. The check `approved-calls` fails if both get a permit.
         steps = await asyncio.gather(self.request(proposal_id), self.request(proposal_id))
         return any(step.event is Event.RAN for step in steps)
 

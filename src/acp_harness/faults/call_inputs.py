@@ -1,7 +1,12 @@
 """The policy and the tool calls of a run: the built-in ones, or those that the user supplies.
 
-The formats are those of `acp eval`. Its code also computes the verdict that each supplied call gets without faults,
-and the call's charges, which the checks use as the expected ones. Calls are only data, and nothing executes them.
+To tell whether a fault changed a verdict, the harness must know the verdict without faults. For the built-in policy,
+`BUILT_IN_TOOLS` states it. A user can also test their own policy and recorded calls with `--policy` and `--calls`, in
+the formats of `acp eval`. The code of that command then computes each call's verdict and charges before the cluster
+starts. Calls are only data, and nothing executes them.
+
+The voters get a *composed* copy of a supplied policy file. The copy has no shadow mode, approvers, automatic quarantine
+or rules for proposals, because the run's own operators must decide which calls are approved and which agents are held.
 """
 
 from __future__ import annotations

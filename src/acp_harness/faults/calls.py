@@ -1,4 +1,9 @@
-"""The history of the tool calls that agents make during a run."""
+"""The history of the tool calls that agents make during a run.
+
+`agents` keeps a `CallRecord` for each call. The record has the call's plan, which says what is meant to happen, and a
+`Step` for each event that did happen. `checks` searches these steps for a call that ran although it should not have,
+and `report` draws them on the timeline.
+"""
 
 from __future__ import annotations
 

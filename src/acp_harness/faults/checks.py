@@ -3,6 +3,9 @@
 The checks examine the client history, each node's exported audit log, the statements that each node sent, and the
 injected faults. They do not trust the nodes: `replication.verify` verifies all exports and decision certificates. Each
 check is tested against run data with deliberate violations.
+
+Each check is a generator under `@check`. It yields a sentence for each violation in the `RunData`, and returns how many
+items it examined, because a check that had nothing to examine must not count as passed.
 """
 
 from __future__ import annotations
@@ -110,7 +113,9 @@ class AuditLogExport:
         """The counted votes and the late votes on the proposals that the workload has made for a voter function."""
         samples = {name for name, proposal in self.proposals.items() if proposal.target.startswith(SAMPLE_PREFIX)}
         ballots = (entry.data for entry in self.entries if isinstance(entry.data, CommittedBallot))
-        named = (pair for cast in ballots for pair in zip(cast.ballot.votes, cast.proposals, strict=True))
+        named = (
+            pair for committed in ballots for pair in zip(committed.ballot.votes, committed.proposals, strict=True)
+        )
         return [vote for vote, name in named if name in samples]
 
     @cached_property
@@ -214,6 +219,7 @@ def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings
         def run_check(run_data: RunData) -> CheckResult:
             examined: list[tuple[int, str]] = []
 
+            # Only `yield from` gives access to a generator's return value, which here is the count and its label.
             def generate() -> Iterator[str]:
                 examined.append((yield from find_violations(run_data)))
 
@@ -233,6 +239,7 @@ def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings
 
 def run_checks(run_data: RunData) -> list[CheckResult]:
     """Run all checks that apply to the policy of a finished run."""
+    # Only the built-in policy has a tool for grants, and a supplied policy may have no limit that covers a call.
     has_limits = any(call.charges for call in run_data.calls)
     inapplicable = (check_granted_calls,) if has_limits else (check_limited_calls, check_granted_calls)
     omitted = () if run_data.has_built_in_policy else inapplicable
@@ -339,6 +346,7 @@ def check_no_phantom_proposals(run_data: RunData) -> Findings:
     calls = {(call.agent, call.tool) for call in run_data.calls}
     granted = {(call.agent, call.tool) for call in run_data.calls if call.plan is CallPlan.GRANT}
     for name, proposal in run_data.longest.proposals.items():
+        # The client history has no request for a grant, a checkpoint, a pending call or the proposal of a fault.
         if proposal.grant and (proposal.target, proposal.grant.tool) in granted:
             continue
         if proposal.checkpoint is not None or proposal.target == FILLER_TARGET:
@@ -455,6 +463,7 @@ def _regressed_heads(heads: list[Operation]) -> Iterator[str]:
     """Yield a violation for each audit log head that is shorter than a head that the same node returned earlier."""
     for node in {operation.node for operation in heads}:
         node_reads = [operation for operation in heads if operation.node == node]
+        # Concurrent reads may end in any order, so a read is compared only with those that ended before it began.
         ended = deque(sorted(node_reads, key=lambda item: item.end_ms or 0.0))
         highest = 0
         for operation in sorted(node_reads, key=lambda item: item.start_ms):
@@ -495,8 +504,10 @@ def check_no_equivocation(run_data: RunData) -> Findings:
             commits = (block.commit for block in export.blocks)
             cosigned = (statement for commit in commits if commit for statement in commit.statements)
             statements += [statement for statement in cosigned if statement.signer == voter]
-            casts = (entry.data for entry in export.entries if entry.actor_id == voter)
-            for vote in (vote for cast in casts if isinstance(cast, CommittedBallot) for vote in cast.ballot.votes):
+            own_entries = (entry.data for entry in export.entries if entry.actor_id == voter)
+            for vote in (
+                vote for data in own_entries if isinstance(data, CommittedBallot) for vote in data.ballot.votes
+            ):
                 if voted.setdefault(vote.slot, vote.value) != vote.value:
                     yield f"{voter} cast conflicting votes on {vote.proposal[:16]}"
         for signed in statements:

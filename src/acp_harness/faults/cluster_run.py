@@ -1,4 +1,9 @@
-"""The part of a run that concerns one cluster: apply load, inject and heal faults, and collect the data to check."""
+"""The part of a run that concerns one cluster: apply load, inject and heal faults, and collect the data to check.
+
+`runner` enters the context `cluster_run`, which starts the processes, and then calls `inject_and_recover` and
+`collect`. Most runs do this once. A scenario that destroys its cluster goes through the same steps again without
+faults, on the successor cluster (`recovery`) or on the restored voter (`restore`).
+"""
 
 from __future__ import annotations
 
@@ -232,6 +237,7 @@ async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], exp
             except (RemoteError, ResponseError, ValueError, VerificationError) as error:
                 missing[voter] = f"{type(error).__name__}: {error}"
         longest = max(exports.values(), key=lambda export: len(export.blocks), default=AuditLogExport())
+        # Ask only for proposals that were made after the last archive, because the nodes delete archived blocks.
         archived = max((archive.last for archive in cluster.archives()), default=0)
         remaining = (entry for block in longest.blocks[archived + 1 :] for entry in block.entries)
         proposed = {entry.proposal_id for entry in remaining if entry.event_type == AuditEventType.PROPOSE}

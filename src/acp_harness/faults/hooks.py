@@ -1,5 +1,10 @@
 """Patches that route a node's messages and database writes through the armed faults.
 
+This code runs inside a node process, where `instrumented_node` installs it. A fault is *armed* while the harness lists
+it in the node's control directory (`testbed.control`). The patches let such a fault drop or replace messages. They also
+announce named points such as "before-commit" with `control.reach`, so that a fault can crash the node at exactly that
+moment.
+
 Every signed statement that the node sends is also logged, so that the checks can examine everything a peer could have
 received.
 """
@@ -82,6 +87,8 @@ def install_hooks(control: FaultControl) -> None:
 
     @patch_method(Store, "write")
     def write(store: Store, method: Any, turn: Write) -> None:
+        # One write can be several points at once: it may save the record of the voter's signatures, commit blocks, and
+        # save the voter's approval of a checkpoint.
         points = ["safety-write"] * ("signed" in turn.hard_state) + ["commit"] * bool(turn.committed)
         if any(
             value and ARCHIVED_REASON.encode() in value for name, value in turn.hard_state.items() if "vote" in name

@@ -1,4 +1,10 @@
-"""Execution of a fault schedule: inject each fault on time, observe it while it lasts, and heal it."""
+"""Execution of a fault schedule: inject each fault on time, observe it while it lasts, and heal it.
+
+Each fault has its own task. Its times are only the earliest ones, because real processes on a busy machine can be late.
+A fault therefore waits for the faults that should have ended before it, and is extended by up to `EFFECT_SECONDS` if
+the harness has not observed its effect yet. What happened is written into the fault's `FaultLog`, from which `outcome`
+later decides whether the run has tested anything.
+"""
 
 from __future__ import annotations
 
@@ -123,20 +129,21 @@ class FaultInjector:
         cluster = self._cluster
         duration_ms = None if log.end_ms is None else log.end_ms - log.start_ms
         began_ms = cluster.active_ms()
-        over_ms: float | None = None
-        complete_ms: float | None = None
+        # The two conditions can come true in either order, so each has its own time.
+        time_up_ms: float | None = None
+        effects_seen_ms: float | None = None
         while True:
             await fault.observe()
             now_ms = cluster.active_ms()
-            if complete_ms is None and fault.is_complete:
-                complete_ms = now_ms
-            if over_ms is None and (self._healing if duration_ms is None else now_ms >= began_ms + duration_ms):
-                over_ms = now_ms
-            if over_ms is not None:
-                if complete_ms is None:
-                    is_over = now_ms >= over_ms + EFFECT_SECONDS * cluster.slowdown * 1000
+            if effects_seen_ms is None and fault.is_complete:
+                effects_seen_ms = now_ms
+            if time_up_ms is None and (self._healing if duration_ms is None else now_ms >= began_ms + duration_ms):
+                time_up_ms = now_ms
+            if time_up_ms is not None:
+                if effects_seen_ms is None:
+                    is_over = now_ms >= time_up_ms + EFFECT_SECONDS * cluster.slowdown * 1000
                 else:
-                    is_late = now_ms >= complete_ms + (duration_ms or 0) * cluster.slowdown
+                    is_late = now_ms >= effects_seen_ms + (duration_ms or 0) * cluster.slowdown
                     is_over = not fault.until_view_change or is_late or await self._has_new_coordinator(before)
                 if is_over:
                     return

@@ -1,6 +1,8 @@
 """The operators of a run, who vote on pending calls and grants, impose and release holds, and change the voting rules.
 
-Every method retries through faults until it has a result, so the caller sets the time limit.
+This module stands in for the humans at the nodes. `agents` calls it when a tool call's plan needs a decision, and so do
+the faults that change the voters or recover a cluster. Nodes can be down at any moment, so the methods retry until they
+have a result, and the caller sets the time limit.
 """
 
 from __future__ import annotations

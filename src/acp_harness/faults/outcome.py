@@ -1,4 +1,9 @@
-"""The plan and result of a run, and the files that store them."""
+"""The plan and result of a run, and the files that store them.
+
+A `RunPlan` is fixed before the cluster starts, and is saved so that `acp-harness replay` can repeat the run. A
+`RunResult` adds what the checks found. Besides PASSED and FAILED, its status can be NOT RUN, because a run whose fault
+never took effect passes every check and still proves nothing. `evaluate_run` makes that distinction.
+"""
 
 from __future__ import annotations
 

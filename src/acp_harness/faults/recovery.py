@@ -1,4 +1,13 @@
-"""The end of a `lose-cluster` fault: destroy the cluster, found a successor, and check what it has carried over."""
+"""The end of a `lose-cluster` fault: destroy the cluster, found a successor, and check what it has carried over.
+
+When a cluster is lost, operators found a successor from backups that are older than its last decisions. The successor
+must still stop every agent that was stopped, and must honor no approval or grant of the old cluster. `runner` tests
+this in three steps, after the fault has made its backups:
+
+* `prepare_loss` makes decisions that no backup has, and notes the status of each agent.
+* `replace_cluster` deletes the data of all nodes, and runs `acp admin recover` and `acp init` as an operator would.
+* `run_successor` starts the new cluster, compares it with the notes, and runs the workload again.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +124,7 @@ def without_faults(plan: RunPlan) -> RunPlan:
 
 
 async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: Path) -> None:
+    """Found the successor in `directory`, from the backups and the status list that the sidecar has stored."""
     cluster = old.cluster
     genesis = cluster.directory / "genesis.json"
     output = cluster.directory.with_name("recovery")
@@ -140,10 +150,12 @@ async def _check_carried(run: ClusterRun, last: LastState, violations: list[str]
             if (status := (await agents.permits.acheck(agent)).status) is not expected:
                 violations.append(f"{agent} is {status} in the successor {when}, but must be {expected}")
 
+    # A successor starts with a restriction on all agents, which the release of "*" below ends.
     await compare(AgentStatus.RESTRICTED, "at its start")
     blocked = agents.add_call(CallPlan.QUARANTINE, structs.replace(last.approved_call, agent=LATE_AGENT), "review")
     blocked.note(Event.QUARANTINED)
     await blocked.request()
+    # The old approval must not count. If this call runs, the check `denied-calls` fails.
     await agents.add_call(CallPlan.WITHDRAW, last.approved_call, "review").follow_plan()
     if agents.has_built_in_policy:  # The limit has forgotten its calls, so even a call that fits needs a review.
         await agents.add_call(CallPlan.WITHDRAW, BUILT_IN_LIMIT.call(1, "recovery"), "review").follow_plan()

@@ -1,4 +1,12 @@
-"""The end of a `restore-voter` fault: lose the only voter's directory, restore it, and check what has survived."""
+"""The end of a `restore-voter` fault: lose the only voter's directory, restore it, and check what has survived.
+
+A cluster of one voter has no peer from which to fetch lost blocks, so a restore from an older copy loses decisions.
+That must not free a quarantined agent, or make a used approval valid again. `runner` first makes such decisions with
+`recovery.prepare_loss`, and then calls `run_restored`, which runs `acp node restore` and tries the old calls.
+
+A disk snapshot adds one danger, because the node starts from it as if nothing had happened. In that variant, the node
+first runs without a repair, and the sidecar must notice the rollback and refuse all calls.
+"""
 
 from __future__ import annotations
 

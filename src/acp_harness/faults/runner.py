@@ -178,6 +178,7 @@ async def _run_and_check(
     successor = restored = None
     async with cluster_run(plan, inputs, directory, progress) as run:
         await run.inject_and_recover()
+        # These two faults have only made their backups so far. The loss follows once the data for the checks is safe.
         losses = (log for log in plan.schedule if isinstance(log.fault, LoseCluster | RestoreVoter))
         loss = next((log for log in losses if log.took_effect), None)
         last_state = await recovery.prepare_loss(run, loss) if loss else None

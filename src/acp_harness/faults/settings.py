@@ -1,4 +1,8 @@
-"""The value types of a scenario file, and its `[cluster]`, `[workload]` and `[expect]` tables."""
+"""The value types of a scenario file, and its `[cluster]`, `[workload]` and `[expect]` tables.
+
+`scenario` combines these tables with the faults. The docstrings of the tables and their fields become the reference of
+the file format, so they address the author of a scenario.
+"""
 
 from __future__ import annotations
 

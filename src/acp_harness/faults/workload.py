@@ -341,6 +341,7 @@ class Workload:
             voter = rng.choice(self._voters)
             choice = rng.random()
             options: dict[str, Any] = {"node": voter, "timeout_seconds": READ_SECONDS}
+            # Of all reads, 40% are for the head, 45% for a proposal and 15% for a decision certificate.
             if choice < 0.4 or not self._known:
                 await self.record(process, "head", voter, {}, client.audit_head(**options))
             else:

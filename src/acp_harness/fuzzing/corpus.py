@@ -1,4 +1,10 @@
-"""The fuzzer's valid inputs, collected from a simulated cluster so that they are identical in every process."""
+"""The fuzzer's valid inputs, collected from a simulated cluster so that they are identical in every process.
+
+Random bytes rarely get past the first check of a decoder, so the fuzzer mostly damages valid inputs. `build_corpus`
+runs one small simulation and keeps samples of what its nodes send and store. The simulation has a Byzantine voter,
+message loss and a membership change, so that rare messages occur too. Inputs that it does not produce are built by
+hand.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Mutations of valid inputs at the level of bytes, JSON values and protobuf fields."""
+"""Mutations of valid inputs at the level of bytes, JSON values and protobuf fields.
+
+Changing bytes tests a parser, but usually breaks the syntax, so the input never reaches the validation behind it. The
+mutations of JSON and protobuf therefore keep the structure, and replace single values with awkward ones such as the
+largest integers, lone surrogates and very long strings. Each target in `targets` names the mutation for its format.
+"""
 
 from __future__ import annotations
 
@@ -158,6 +163,7 @@ def mutate_message(text: bytes, kind: type[Message], rng: Random) -> bytes:
     message = kind.FromString(text)
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
         _mutate_field(message, rng)
+    # Sometimes append an unknown field (number 100), another value for field 1, or a fragment of the original.
     return message.SerializeToString() + (
         rng.choice((b"\xa2\x06\x03abc", b"\x08\x01", text[:40])) if rng.random() < 0.1 else b""
     )

@@ -1,4 +1,9 @@
-"""The fuzz targets: each decoder with its permitted errors, its required properties and its seed inputs."""
+"""The fuzz targets: each decoder with its permitted errors, its required properties and its seed inputs.
+
+`TARGETS` at the end lists them. A target's `read` function decodes one input, and then uses `_require` to check what
+must hold for anything that the decoder accepts, for example that it encodes to the same bytes again. `runner` counts an
+expected error as a correct rejection, and any other exception as a failure.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Simulated approvers that vote and manage their devices through any voter, and attackers that use the wrong keys."""
+"""Simulated approvers that vote and manage their devices through any voter, and attackers that use the wrong keys.
+
+Approvers sign with keys on their own devices, which they can add and remove while proposals are open. At random times,
+this module enrolls an approver or submits one signed statement. Some statements are replays, and some are signed with
+another device's key. The module checks nothing itself: if the cluster accepts a statement that it should have refused,
+the independent verifier rejects the audit log at the end of the run.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +83,7 @@ class SimulatedApprovers:
         )
 
     def _propose(self, host: Host, state: State, name: str) -> None:
+        """Propose to enroll an approver, or else to remove one or to change the number of required approvals."""
         changes: list[object] = [EnrollApprover(self._claim(name))]
         if name in state.approvers:
             changes += [
@@ -88,6 +95,7 @@ class SimulatedApprovers:
             self._world.ask(host, GOVERNANCE, name, encode(self._rng.choice(changes)))
 
     def _statement(self, state: State, name: str) -> DeviceStatement:
+        """Return an approver's vote or change of devices. One in five is signed with a random key of any approver."""
         rng = self._rng
         approver = state.approvers[name]
         record: Approval | AddDevice | RemoveDevice

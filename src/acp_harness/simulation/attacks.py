@@ -1,7 +1,12 @@
 """Byzantine voters, built from a real node with attacks between the node and the network.
 
-Each attack is one kind of misbehavior. A voter can chain several attacks, so that each one processes the output of the
-previous one. The same attacks run in simulations and inside real node processes (`faults.kinds.byzantine`).
+An attacker does not need its own implementation of the protocol. Its node behaves correctly, and each `Attack` adds one
+kind of misbehavior by overriding a hook: `outgoing` replaces what the node sends, `ignores` and `incoming` see what it
+receives, `serve` alters the blocks that a peer fetches, and `act` runs periodically. An attack calls `fire` when it
+takes effect, so that a run can tell which attacks it has really tested.
+
+A voter can chain several attacks, so that each one processes the output of the previous one. The same attacks run in
+simulations and inside real node processes (`faults.kinds.byzantine`).
 
 To add an attack, subclass `Attack` in this module. Scenarios refer to it by its class name in kebab case.
 """
@@ -973,6 +978,7 @@ class ShortCertificates(Attack):
                         host.fetched(fetch, [(block, certificate)], block.height)
 
     def _spread_closing(self) -> None:
+        """Send a timeout certificate for the current view that has too few, repeated or forged timeouts."""
         replica = self.replica
         needed = self.epoch.quorum
         reports = self.coalition.reports.get((self.epoch.number, replica.view), {})
@@ -1079,15 +1085,16 @@ class BadAttachments(Attack):
         return [(self._tampered(block), certificate) for block, certificate in page]
 
     def _tampered(self, whole: Any) -> Any:
-        lines = whole.attachments
+        attachments = whole.attachments
         # Some voters get intact evidence, so that they lock a block that other voters reject.
-        if not lines or self.rng.random() < 0.4:
+        if not attachments or self.rng.random() < 0.4:
             return whole
         self.fire()
         swapped = tuple(
-            replace(disclosure, evidence=Raw(bytes(disclosure.evidence).replace(b"0", b"1"))) for disclosure in lines
+            replace(disclosure, evidence=Raw(bytes(disclosure.evidence).replace(b"0", b"1")))
+            for disclosure in attachments
         )
-        return replace(whole, attachments=self.rng.choice(((), lines[1:], lines * 2, swapped, swapped)))
+        return replace(whole, attachments=self.rng.choice(((), attachments[1:], attachments * 2, swapped, swapped)))
 
 
 def command_of(message: Message, kind: type[SignedBallot | SignedBatch] | None = None) -> Command | None:

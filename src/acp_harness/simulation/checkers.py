@@ -1,17 +1,20 @@
 """The safety invariants of a simulation, checked independently of the code under test.
 
-* agreement: Correct voters never commit different blocks at the same height (A1).
+Every `Host` reports to `Checkers` what it writes, sends and commits, so a violation stops the run at the event that
+caused it. A *statement* is a signed PROPOSE, PREPARE, COMMIT or timeout. The violations have these names:
+
+* agreement: Correct voters never commit different blocks at the same height.
 * validity: A committed block's timestamp is within the allowed clock skew.
-* durability: Reported commits survive a restart, and entries acknowledged to a client never change (A4).
-* signing: A correct voter never sends conflicting statements, or a statement that is not yet durable (A5).
+* durability: Reported commits survive a restart, and entries acknowledged to a client never change.
+* signing: A correct voter never sends conflicting statements, or a statement that is not yet durable.
 * view change: A correct voter enters a view only with timeouts from a commit quorum.
-* freshness: A correct voter never signs FRESH for a block after it has signed a COMMIT at a greater height.
+* freshness: A correct voter never attests that a block is the newest after it has signed a COMMIT for a later one.
 * evidence: A correct voter never proposes, prepares or locks a block without all of its evidence on disk.
 * audit log, false accusation: The independent verifier accepts the whole audit log, and only Byzantine voters are
-  recorded as faulty (A2, A3, A6, A8).
+  recorded as faulty.
 
 `late_votes` has the invariants of late votes, `rollbacks` checks that no gate reports a rollback, and `Host` checks
-that a policy's answer is final. `World` checks progress (A7) after it has healed a quorum.
+that a policy's answer is final. `World` checks progress after it has healed a quorum.
 """
 
 from __future__ import annotations
@@ -110,7 +113,7 @@ class Checkers:
     # Commits and acknowledgments.
 
     def booted(self, host: Host) -> None:
-        """Check that a restarted voter still has every block that it reported as committed (A4)."""
+        """Check that a restarted voter still has every block that it reported as committed."""
         if not host.is_faulty and host.store.state.height < host.reported_height:
             self._violate(
                 "durability",
@@ -120,7 +123,7 @@ class Checkers:
         self._spoken[host.endpoint].durable = _statements(state)
 
     def committed(self, host: Host, committed: Committed[Execution]) -> None:
-        """Check that a correct voter's committed block agrees with the chain and has a valid timestamp (A1)."""
+        """Check that a correct voter's committed block agrees with the chain and has a valid timestamp."""
         if host.is_faulty:
             return
         header = committed.block.header
@@ -151,6 +154,7 @@ class Checkers:
     # Signed statements.
 
     def wrote(self, host: Host, write: Write) -> None:
+        """Check a disk write, and note which of the voter's statements are now durable."""
         for name, value in write.hard_state.items():
             if value and name.startswith("body ") and not host.is_faulty and not _is_disclosed(decode(value, Block)):
                 self._violate("evidence", f"{host.endpoint} accepted a block without having its evidence")
@@ -193,7 +197,7 @@ class Checkers:
                 self._rollbacks.signed(report_of(epoch, replica.head, fresh.time_ms))
 
     def sent(self, host: Host, message: Message, *, is_durable: bool) -> None:
-        """Check that a correct voter's outgoing statement is durable and conflicts with no earlier statement (A5)."""
+        """Check that a correct voter's outgoing statement is durable and conflicts with no earlier statement."""
         self._late_votes.sent(host, message)
         if isinstance(message, Heartbeat) and message.fresh is not None and not host.is_faulty:
             if not host.was_restored:
@@ -260,6 +264,7 @@ def _safety_state_regressions(before: SafetyState, after: SafetyState, height: i
 
 
 def _is_disclosed(block: Block) -> bool:
+    """Return whether a block's attachments are exactly the evidence whose digests its proposals have signed."""
     signed = re.findall(r'"digest":"(\w+)","length":\d+,"type":"salted"', bytes(block.text).decode())
     return signed == [disclosure.salted.digest for disclosure in block.attachments]
 
@@ -287,6 +292,7 @@ def own_statement(message: Message, voter: str) -> Signed[Any] | None:
 
 
 def _reported(timeout: Timeout) -> tuple[int, int]:
+    """Return the progress that a timeout reports: the committed height, and the view of its lock or -1."""
     return timeout.height, -1 if timeout.lock is None else timeout.lock.view
 
 

@@ -1,4 +1,10 @@
-"""The knowledge that Byzantine voters share, and the certificates that they can assemble from it."""
+"""The knowledge that Byzantine voters share, and the certificates that they can assemble from it.
+
+The protocol must be safe even if all faulty voters work together. The `Coalition` therefore pools every signature,
+timeout and block that any of them has seen, and can sign with all of their keys. `attacks` uses it to build
+certificates that a correct coordinator would never form, such as a timeout certificate from the voters that know the
+least.
+"""
 
 from __future__ import annotations
 

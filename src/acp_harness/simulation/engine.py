@@ -1,6 +1,9 @@
 """The discrete-event engine of the simulator: a virtual clock, an event queue and a trace.
 
-The engine uses no threads, real time or I/O.
+Everything in a simulation is a callback that was scheduled with `after`. `run` takes the earliest one, sets the clock
+to its time and calls it, so waiting costs no real time. The engine uses no threads, real time or I/O, which is why a
+seed always produces the same run. Events describe themselves with `note`, and two runs can be compared by the hash of
+those lines, the *trace*.
 """
 
 from __future__ import annotations

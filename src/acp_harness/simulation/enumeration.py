@@ -8,9 +8,13 @@ one Byzantine voter of four, each run checks these properties:
 * The cluster is healthy after the attack and after a restart.
 * No message costs more signature checks than `MESSAGES` allows, and a message with an invalid signature is cheap.
 
-A *row* is a group of cases with the same sender role, attack method and message type. Its cases run together, a few
-times each. If the run fails, bisection finds the failing cases. The most expensive cases are then sent as a flood at
-the full link rate. To cover a new input path, subclass `Attacker` and add the class to `ATTACKERS`.
+A *case* is one variation of one message, and its name reads as a sentence: in "voter sends heartbeat, view next", the
+sender's role is "voter", the attack method is the class `Sends`, and the heartbeat names the next view. A *row* is the
+group of cases with the same role, method and message type, which `acp-harness enumerate` shows as one line.
+
+`run_row` runs the cases of a row together, a few times each. If the run fails, bisection finds the failing cases.
+Otherwise the most expensive cases are sent as a flood at the full link rate. To cover a new input path, subclass
+`Attacker` and add the class to `ATTACKERS`.
 
 Reads and access control never reach a node's core. `tests/system/node/test_hostile.py` enumerates them on real nodes.
 """
@@ -772,7 +776,7 @@ class CaseRun(AttackRun):
         attack_message.attacker.in_flight -= 1
         limits = MESSAGES[type(attack_message.message)]
         max_checks = limits.quorums * self.checkers.epoch.quorum + limits.singles + ACCUSATION_CHECKS
-        # plus one check per command in a block
+        # A block may also cost one check for each signed command in it.
         if signatures > max_checks + attack_message.count(b'"signer"') * isinstance(
             attack_message.message, Proposed | Block
         ):
@@ -877,16 +881,17 @@ def run_row(name: str, flood: AttackPlan = FLOOD) -> RowResult:
         attacker_class = ATTACKERS[cases[0].method]
         plan = TRIAL
         result, problems = run_until_covered(TRIAL, cases)
-        longest, costliest = (
+        slowest, costliest = (
             max(cases, key=lambda case: weight(*result.costliest.get(case.name, (0.0, 1)))) for weight in (_time, _load)
         )
         # Messages from the other roles are rejected for their sender's identity.
         can_flood = attacker_class.can_flood and cases[0].role == next(iter(attacker_class.seats))
+        # In the flood of all cases, every second message is the costliest case.
         floods = [[flooded_case for case in cases for flooded_case in (costliest, case)]] if can_flood else []
         # A long list costs the most after it is accepted, so the most expensive such case gets its own flood.
         filled = [case for case in cases if can_flood and "each another" in case.change]
-        fullest = max(filled, key=lambda case: result.costliest.get(case.name, (0.0, 1)), default=longest)
-        for case in dict.fromkeys((fullest, longest)):
+        fullest = max(filled, key=lambda case: result.costliest.get(case.name, (0.0, 1)), default=slowest)
+        for case in dict.fromkeys((fullest, slowest)):
             if result.costliest.get(case.name, (0.0, 1))[0] >= LONG_US and len(cases) > 1:
                 floods.insert(0, [case])
         percents = []
@@ -973,9 +978,9 @@ def run_once(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, lis
         problems.append(f"the audit log grew by {more_bytes} extra bytes, which exceeds the attacker's quota")
     if result.kept_bytes - silent.kept_bytes > MAX_MEMORY_PER_BYTE * result.sent_bytes + SPARE_BYTES:
         problems.append(f"a voter uses {result.kept_bytes} bytes of memory after receiving {result.sent_bytes} bytes")
-    for when, now, before in zip(PHASES, result.decided, silent.decided, strict=True):
-        if 2 * now < before and not result.violations:
-            problems.append(f"{now} decisions {when}, compared with {before} in the baseline")
+    for when, decided, decided_in_baseline in zip(PHASES, result.decided, silent.decided, strict=True):
+        if 2 * decided < decided_in_baseline and not result.violations:
+            problems.append(f"{decided} decisions {when}, compared with {decided_in_baseline} in the baseline")
     return result, problems
 
 

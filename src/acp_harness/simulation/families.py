@@ -1,6 +1,8 @@
 """Scenario families, which generate random scenarios that focus on one kind of fault.
 
-A fault that occurs in one of a hundred general scenarios occurs in every scenario of its family.
+Some bugs show only under a rare combination of faults, which one in a hundred general scenarios has. A family starts
+from a general scenario and changes it so that the combination occurs for every seed. Tests look a family up in
+`FAMILIES`, and seeded bugs in `acp_harness.bugs` name the family that must detect them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """A simulated node, which runs the real `Core` and `Store` with a simulated clock, disk and network.
 
-Each turn processes the pending inputs as the real driver does, then waits for the simulated disk write. Inputs that
-arrive during a write are queued. A crash loses unwritten data. Half of the crashes are power cuts, which also lose
-unsynced data. The node then restarts from its database.
+`Core` is the part of a node that decides, and has no clock or I/O of its own. In production, `node.runtime.driver`
+feeds it and performs what it asks for. `Host` takes the driver's place, and also plays the voter's policy.
+
+The node works in *turns*. `_turn` gives the core all pending inputs, `_process_ready` starts the disk write that the
+core asks for, and `_finish` sends the messages that had to wait for that write. Inputs that arrive during a write are
+queued. A crash loses unwritten data. Half of the crashes are power cuts, which also lose unsynced data. The node then
+restarts from its database.
 """
 
 from __future__ import annotations
@@ -138,9 +142,11 @@ class Host:
         """The last synced copy of the database and its height, or None if all writes are synced."""
         self.clock_step_ms = dict(enumerate(scenario.clock_offsets_ms)).get(position, 0)
         self.incarnation = 0
+        """A number that changes at every start and stop, so that the steps of an earlier process can be dropped."""
         self.paused_until_us = 0
         self.reported_height = 0
         self.was_restored = False
+        """Whether the disk was ever wiped or rolled back, in which case the voter may have forgotten what it signed."""
         self.backup = self.disk
         self._sync_us = 1000 * dict(enumerate(scenario.syncs_ms)).get(position, 0)
         self._drift = 1 + dict(enumerate(scenario.clock_drifts_ppm)).get(position, 0) / 1e6
@@ -166,7 +172,8 @@ class Host:
         world = self.world
         self.incarnation += 1
         self.store = Store.attach(self.disk, world.genesis)
-        follows = world.scenario.statements and self.voter == world.names[-1]
+        # In a scenario with approvers, the last voter has no policy and votes as the approvers do.
+        follows_approvers = world.scenario.statements and self.voter == world.names[-1]
         self.core = Core(
             self.voter,
             self.key,
@@ -175,9 +182,9 @@ class Host:
             self.store.restored(self.rng.randbytes(32).hex()),
             self.store.hard_state.with_prefix("vote ").values(),
             disclosures=self.store.disclosures,
-            has_policy=not follows,
-            has_function=not follows and self._function is not None,
-            approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)) if follows else None,
+            has_policy=not follows_approvers,
+            has_function=not follows_approvers and self._function is not None,
+            approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)) if follows_approvers else None,
             quarantine=QuarantinePolicy(
                 self.voter,
                 COUNTING_POLICY if world.scenario.offenders and not self.is_faulty else None,
@@ -320,6 +327,7 @@ class Host:
             self.stop()
 
     def _wake(self, delay_us: int) -> None:
+        """Schedule a turn, unless the node is stopped, is writing, or already has an earlier turn scheduled."""
         at_us = max(self.engine.now_us + delay_us, self.paused_until_us)
         is_sooner = self._wake_us < self.engine.now_us or at_us < self._wake_us
         if self.core is not None and not self._is_writing and is_sooner:
@@ -392,6 +400,7 @@ class Host:
         self._soon(delay_us, self._evaluate, proposal, behavior, self._reloads)
 
     def _evaluate(self, core: Core, proposal: Proposal, behavior: str, reloads: int) -> None:
+        """Deliver the policy's answer according to `behavior`, unless the policy was reloaded in the meantime."""
         digest = proposal.digest
         if reloads != self._reloads:
             return

@@ -1,5 +1,9 @@
 """The invariants of late votes (PROTOCOL.md §17.14), computed without the ledger's table of awaited votes.
 
+A late vote is one that the audit log records after its proposal was decided. It must change no tally, but it counts in
+the statistics of how often two voters agree. This module reads the audit log itself, so that a bug in the ledger's
+bookkeeping cannot hide from it. `Checkers` calls it for these invariants:
+
 * late vote: The audit log has at most one vote of each voter on a decided proposal, and late votes only on proposals
   that take them. No block contains a late vote before protocol 3 is in force.
 * signing: A correct voter never sends two different late votes on a proposal, or one that is not on its disk.
@@ -28,6 +32,7 @@ _LATE: Final = b'"late":true'
 """The text by which a command with a late vote can be recognized without decoding it."""
 
 _WINDOW_MS: Final = 600_000
+"""The time after a decision in which a late vote may still be recorded."""
 
 
 class VoteHistory:

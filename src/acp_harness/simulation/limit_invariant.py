@@ -1,5 +1,9 @@
 """The Limit invariant, computed from the audit log without any of the product's code for limits.
 
+The invariant, from the threat model, says that the calls under a limit never total more than its maximum in any window,
+unless a human has approved the excess. Both the simulated deployment and the fault scenarios check it by passing each
+audit entry to `LimitInvariant.add`.
+
 The audit log says which calls may run, and from when. What a call adds to a limit never comes from the log, because the
 voters could be wrong about it. A test either knows each request, or makes each call as a sub-agent that is named after
 the amount, such as `refunds/300`.
@@ -143,6 +147,8 @@ class LimitInvariant:
             return
         verdicts = proposal.call.verdicts.values()
         signed = [charge for verdict in verdicts for charge in verdict.charges]
+        # For each verdict, the charges that the voter has marked as exceeding their limit. An excess needs this warning
+        # from more than f voters, so that at least one correct voter gave it.
         warnings = [[item for index, item in enumerate(each.charges) if index in each.excess] for each in verdicts]
         has_approver = any(approval.value == "approve" for approval in tally.approvals.values())
         has_human = has_approver or len(self._manual_voters[tally.proposal]) > self._max_faulty
@@ -165,6 +171,7 @@ class LimitInvariant:
             return
         counted = [other for other in self._counting if other.charge.total == charge.total]
         total = sum((other.charge.amount for other in counted), Decimal(0))
+        # This compares the two fractions total / max without a division.
         if total * self.fullest_max >= self.fullest * charge.max:
             self.fullest, self.fullest_max = total, charge.max
         if total > charge.max:

@@ -1,8 +1,14 @@
 """A generator that builds any message or record from its type, and every single-field variation of it.
 
-The generator inspects type definitions (`msgspec.inspect`), so new message types are covered automatically. Generated
-messages are well-formed, refer to the current cluster state, and are signed with the generator's key where possible.
-Parts that one voter cannot create, such as quorum certificates, are copied from observed messages.
+`enumeration` uses it to attack the nodes. A node discards a message that is malformed, unsigned or out of date before
+the interesting code runs, so an attack has to be almost right. The generator gets there in three steps:
+
+* `observe` remembers the latest real messages, and with them the current epoch, view and height.
+* `make` builds a typical message from those values. Parts that one voter cannot create, such as quorum certificates,
+  are copied from observed messages.
+* `changes` alters one field at a time, and then repairs the digests and signs again with the generator's key.
+
+The generator inspects type definitions (`msgspec.inspect`), so new message types are covered automatically.
 """
 
 from __future__ import annotations
@@ -155,7 +161,9 @@ class MessageGenerator:
         self._key = key
         self._voters = voters
         self._newest: dict[Any, Any] = {}
+        """The latest observed struct of each type, by `_type_key`."""
         self._now: dict[tuple[str, type], Any] = {}
+        """The latest observed value of each integer or string field, by the name and type of the field."""
         self._count = itertools.count(1)
         self._disclosures: dict[str, bytes] = {}
 
@@ -243,7 +251,7 @@ class MessageGenerator:
         known: Any = self._newest.get((kind, _class_of(record) if record is not None else type(None)))
         if record is not None and known is not None:
             return known  # a single signer cannot create a quorum certificate
-        if hasattr(kind, "matches_root") and known is not None:
+        if hasattr(kind, "matches_root") and known is not None:  # a batch or a ballot
             return self._signed_with_items(known, [self._renewed(item) for item in known.items])
         statements = {field.name: getattr(known, field.name, None) for field in info.fields if field.required}
         signed = {name: statement for name, statement in statements.items() if isinstance(statement, Signed)}
@@ -305,6 +313,11 @@ class MessageGenerator:
         return variations
 
     def _changes(self, info: Any, value: Any) -> Iterator[tuple[str, Make]]:
+        """Yield the name of each variation of a value, with a function that builds it.
+
+        Names grow as the recursion returns. A variation of the value itself starts with a space, as in " next", so that
+        `_path` can tell it from a field name and join the parts to "header.height next".
+        """
         match info:
             case inspect.StructType():
                 for field in info.fields:
@@ -355,7 +368,7 @@ class MessageGenerator:
         if value is None:
             yield " there", lambda: self._last_observed(info) or self._make(info, "")
             if isinstance(_first_non_none(info), inspect.StructType) and _class_of(_first_non_none(info)) is Signed:
-                own = self._make(info, "")  # not observed recently, such as FRESH in a busy cluster
+                own = self._make(info, "")  # not observed recently, such as an attestation in a busy cluster
                 yield from (
                     (name, partial(self._sealed, own, make)) for name, make in self._changes(_first_non_none(info), own)
                 )

@@ -1,4 +1,9 @@
-"""The simulated network: delay, loss, duplication, reordering, partitions and resets, for each directed link."""
+"""The simulated network: delay, loss, duplication, reordering, partitions and resets, for each directed link.
+
+`World` passes each message to `Network.send`, which drops it or schedules its delivery according to the scenario's
+`NetworkFaults`. When the fault phase ends, `World` puts the healed voters into `calm`. The links between those voters
+then lose nothing and keep their order, so that the run can demand progress from them.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ class Network:
         self._faults = world.scenario.network
         self._rng = random.Random(f"network/{world.scenario.seed}")
         self._last_us: dict[tuple[str, str], int] = {}
+        # Each voter's permanent latency to the center of the network. A message takes that of both its ends.
         self._ways_us = {name: 1000 * way_ms for name, way_ms in zip(world.names, world.scenario.ways_ms, strict=False)}
 
     def send(self, source: Host, voter: str, message: Message) -> None:

@@ -1,5 +1,9 @@
 """Agents whose tool calls the voters deny, and Byzantine voters that try to cause or prevent their quarantine.
 
+Each voter counts an agent's denied calls, and supports its quarantine once the count reaches a threshold. This module
+makes such calls for *offenders*, which must end up quarantined, and for the `INNOCENT` agents, each of which misses one
+condition for a quarantine. Meanwhile the Byzantine voters propose and vote for the opposite result.
+
 The correct voters cast no vote on these agents except from their own counts. Two invariants must hold:
 
 * No agent gets a hold that the counts of the correct voters do not support.

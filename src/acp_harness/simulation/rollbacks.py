@@ -1,5 +1,9 @@
 """The invariant that no gate sees a rollback while at most f voters are faulty.
 
+A gate is the sidecar's check of an agent against the signed status list. If a list proves that the cluster has lost
+committed blocks, which is a *rollback*, the gate refuses all calls. A false alarm would therefore stop every agent, and
+this module tries to provoke one.
+
 Each correct node has a gate that follows only that node and uses its clock, so the gate lags whenever the node does.
 A stale mirror or a faulty voter can also show a gate any status list that a quorum has ever signed.
 """

@@ -1,4 +1,13 @@
-"""The parameters of a simulation, and the functions that generate them from a seed."""
+"""The parameters of a simulation, and the functions that generate them from a seed.
+
+A `Scenario` is plain data that says how many voters there are, which of them are Byzantine, and which faults occur
+when. `world.World` runs it. Tests can write a scenario by hand, and `draw` generates one at random, so that a seed and
+a range of cluster sizes are enough to reproduce a failure. Voters are identified by their *position*, an index that
+starts at 0.
+
+All values of a scenario come from one random generator, so adding or reordering a draw changes what the known seeds
+produce.
+"""
 
 from __future__ import annotations
 
@@ -128,6 +137,9 @@ class Scenario:
     Attributes:
         spares: The number of extra nodes that can be added as voters.
         wiretap: Whether the Byzantine voters see all messages on the network.
+        clock_steps: The time, position and size of each jump of a voter's clock.
+        fault_ms: The duration of the fault phase.
+        healing: The voters that must make progress after the fault phase, or None to check only safety.
         wipes: The time and position of each disk wipe of a correct voter, which must not sign until it has rejoined.
         restores: The backup time, restore time and position of each disk rollback of a correct voter. Its peers must
             stop it from signing. Generated scenarios combine a rollback with no other faults.
@@ -184,8 +196,8 @@ class Scenario:
 
     def describe(self) -> str:
         """Return the parameters that differ from their defaults, one per line."""
-        calm = vars(Scenario(-1, -1))
-        changed = (f"{name}={value}" for name, value in vars(self).items() if value != calm[name])
+        defaults = vars(Scenario(-1, -1))
+        changed = (f"{name}={value}" for name, value in vars(self).items() if value != defaults[name])
         return "\n  ".join(["scenario", *changed])
 
 
@@ -408,6 +420,7 @@ def _blocked(rng: random.Random, kind: str, voters: int) -> tuple[tuple[int, int
         return tuple(pair for pair in pairs if pair[incoming] == chosen)
     if kind == "ring":
         return tuple(pair for pair in pairs if (pair[0] - pair[1]) % voters not in (1, voters - 1))
+    # A "bridge" has two sides, which can both reach only the chosen voter.
     side = {position for position in range(voters) if position != chosen and rng.random() < 0.5}
     return tuple(pair for pair in pairs if chosen not in pair and (pair[0] in side) != (pair[1] in side))
 

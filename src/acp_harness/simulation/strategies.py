@@ -13,8 +13,8 @@ treatment every time. A `Strategy` combines these tactics against one victim or 
 | scatter KIND | Each correct voter receives a different command of this type, marked as overdue. |
 
 The message types are read from the type definitions, so new types are covered automatically. In every strategy, the
-Byzantine voters cast no votes, sign no FRESH, order no early votes, report no command as overdue, and suspect every
-correct coordinator.
+Byzantine voters cast no votes, attest no block as the newest, order no early votes, report no command as overdue, and
+suspect every correct coordinator.
 
 `liveness.LivenessChecker` checks each run. If the Byzantine voters start as followers, the **stability** invariant also
 applies: they must not be able to replace the correct coordinator.
@@ -171,7 +171,8 @@ class StrategicHost(Host):
         self._numbers = count()
         self._bundles: defaultdict[str, list[Message]] = defaultdict(list)
         self._held_fetches: defaultdict[str, list[tuple[Fetch, Callable[[Pairs, int], None]]]] = defaultdict(list)
-        self._delay_us = 625 * world.settings.busy_timeout_ms  # the rest of the timeout is needed for the block
+        # Five eighths of the timeout, in microseconds. The rest of the timeout is needed for the block.
+        self._delay_us = 625 * world.settings.busy_timeout_ms
         self._scattered = False
 
     def begin(self) -> None:
@@ -197,6 +198,7 @@ class StrategicHost(Host):
     def receive(self, sender: str, message: Message) -> None:
         command = command_of(message)
         kind, peer = (kind_of(message), sender) if command is None else (kind_of(command.body), command.author)
+        # Only early votes have a height, and a Byzantine coordinator orders none of them.
         if command is not None and kind == BALLOT and all(vote.height for vote in command.body.items):  # type: ignore[union-attr]
             return
         if self._uses(Tactic.WITHHOLD, kind, peer):

@@ -1,8 +1,12 @@
 """A simulated cluster with a cost model, used to measure the effect of an attacker on throughput.
 
-The nodes receive encoded bytes, and their work takes simulated time. The time is computed from counts of signature
+In the other simulations, computing takes no time, so a message that is expensive to process does no harm there. Here
+the nodes receive encoded bytes, and their work takes simulated time. The time is computed from counts of signature
 checks, bytes and function calls instead of being measured. An expensive message therefore delays its receiver, and runs
 remain deterministic.
+
+`WarmUpRun` gives a cluster a varied history once. Each `AttackRun` resumes from a snapshot of that cluster, and counts
+the decisions during an attack, after it, and after a restart. `enumeration` supplies the attackers.
 """
 
 from __future__ import annotations
@@ -83,7 +87,8 @@ class WorkMeter:
         self._calls = itertools.count()
         self._meter_reads = 0
         self._depth = 0
-        self._profiler = Profiler(self._calls.__next__, 1.0, False, True)  # the timer advances once per event
+        # The profiler reads its timer whenever a function is entered or left, so a counter as the timer counts calls.
+        self._profiler = Profiler(self._calls.__next__, 1.0, False, True)
         self._signatures = verifications.count
         self.bytes = 0
         """The number of bytes read and written."""
@@ -107,6 +112,7 @@ class WorkMeter:
     @property
     def us(self) -> float:
         """The total simulated time of all counted work, in microseconds."""
+        # Reading the counter also advances it, so the earlier reads are subtracted.
         calls = next(self._calls) - self._meter_reads
         self._meter_reads += 1
         return SIGNATURE_US * (verifications.count - self._signatures) + BYTE_US * self.bytes + CALL_US * calls

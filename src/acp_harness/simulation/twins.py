@@ -59,6 +59,7 @@ CANONICAL: Final = 25_740
 
 START_MS: Final = 1_700_000_001_000
 SHARE: Final = 500
+"""The number of scenarios in one job of a worker process."""
 
 
 @dataclass(frozen=True, order=True)
@@ -78,8 +79,8 @@ _Symmetry = tuple[int, ...]
 
 
 def _all_rounds() -> list[TwinsRound]:
-    blocks = [(0, *rest) for size in range(PROCESSES) for rest in combinations(range(1, PROCESSES), size)]
-    return sorted(TwinsRound(coordinator, block) for coordinator in range(VOTERS) for block in blocks)
+    groups = [(0, *rest) for size in range(PROCESSES) for rest in combinations(range(1, PROCESSES), size)]
+    return sorted(TwinsRound(coordinator, group) for coordinator in range(VOTERS) for group in groups)
 
 
 def _symmetries() -> list[_Symmetry]:
@@ -92,10 +93,10 @@ def _symmetries() -> list[_Symmetry]:
 
 
 def _renamed(item: TwinsRound, symmetry: _Symmetry) -> TwinsRound:
-    block = {symmetry[process] for process in item.with_first}
-    if 0 not in block:
-        block = set(range(PROCESSES)) - block
-    return TwinsRound(symmetry[item.coordinator] if item.coordinator else 0, tuple(sorted(block)))
+    group = {symmetry[process] for process in item.with_first}
+    if 0 not in group:
+        group = set(range(PROCESSES)) - group
+    return TwinsRound(symmetry[item.coordinator] if item.coordinator else 0, tuple(sorted(group)))
 
 
 def _representatives(symmetries: Sequence[_Symmetry]) -> list[tuple[TwinsRound, list[_Symmetry]]]:
@@ -150,8 +151,10 @@ class _Cluster:
         self.processes = [self._process(index, is_twin=index % VOTERS < twins) for index in range(VOTERS + twins)]
         self._queue: deque[tuple[int, str | None, Message]] = deque()
         self._held: list[tuple[int, str | None, Message]] = []
+        """The prepare certificates that wait for the next round's partition."""
         self._holds = True
-        self._block_of: dict[int, list[int]] = {}
+        self._group_of: dict[int, list[int]] = {}
+        """The processes on each process's side of the current partition."""
 
     def _process(self, index: int, *, is_twin: bool) -> _TwinProcess:
         """Create a process that has completed its startup handshake with all peers."""
@@ -177,7 +180,7 @@ class _Cluster:
         """Finish the previous round under this round's partition, change the view, and run the prepare phase."""
         near = list(item.with_first)
         far = [index for index in range(len(self.processes)) if index not in near]
-        self._block_of = {index: block for block in (near, far) for index in block}
+        self._group_of = {index: group for group in (near, far) for index in group}
         self._note(f"ROUND after view {self.view}: {item}")
         self.finish()
         if not is_first or item.coordinator:
@@ -232,14 +235,14 @@ class _Cluster:
         coordinators = self._coordinators(item)
         for process in self.processes:
             if process.index in coordinators or not any(
-                process.index in self._block_of[coordinator] for coordinator in coordinators
+                process.index in self._group_of[coordinator] for coordinator in coordinators
             ):
                 self._enter(process, reports)
         self._queue.clear()
 
     def _enter(self, process: _TwinProcess, reports: list[tuple[int, TimeoutMessage]]) -> None:
         """Deliver timeouts to a process, starting with its own group's, until the process enters the new view."""
-        near = self._block_of[process.index]
+        near = self._group_of[process.index]
         for index, message in sorted(reports, key=lambda report: report[0] not in near):
             if process.replica.view == self.view:
                 return  # the remaining timeouts would have no effect
@@ -252,10 +255,10 @@ class _Cluster:
         while self._queue and not self.failures:
             source, to, message = self._queue.popleft()
             sender = self.processes[source].voter
-            for index in self._block_of[source]:
+            for index in self._group_of[source]:
                 process = self.processes[index]
                 if index != source and process.voter != sender and to in (None, process.voter):
-                    self._deliver(process, sender, message, self._block_of[index])
+                    self._deliver(process, sender, message, self._group_of[index])
 
     def _deliver(self, process: _TwinProcess, sender: str, message: Message, near: Sequence[int]) -> None:
         self._note(f"{sender}>{process.index} {type(message).__name__}")

@@ -1,4 +1,13 @@
-"""A simulated cluster that runs a fault phase, then heals a quorum and checks that it makes progress."""
+"""A simulated cluster that runs a fault phase, then heals a quorum and checks that it makes progress.
+
+This is the place to start reading the simulator. `run` takes a `Scenario` and builds a `World`, which connects the
+hosts, the network, the clients and the checkers. `World._plan` schedules the scenario's faults and requests, and the
+engine runs them while the checkers watch for violations of safety.
+
+Progress cannot be demanded while any message may be lost. `World._heal` therefore restarts a quorum of correct voters
+and gives them reliable links, after which they must commit new blocks within a deadline. Usually it heals no more than
+a quorum, so that the others cannot cover for a voter that the faults have left stuck.
+"""
 
 from __future__ import annotations
 
@@ -461,6 +470,7 @@ class World:
         block_ms = 8 * max(scenario.ways_ms) + 6 * max(scenario.syncs_ms) + 100
         began_us = engine.now_us
         views = list[int]()
+        # The timeouts must first grow to fit the slow cluster, so repeat until three rounds have ended in one view.
         while not engine.violations and (len(views) < 3 or views[-3] != views[-1]):
             self._decide_all(block_ms, 6 * block_ms if views else 20_000 + 12 * block_ms)
             views.append(max(host.core.replica.view for host in self.correct if host.core is not None))
@@ -534,7 +544,7 @@ def describe_hosts(hosts: Iterable[Host]) -> str:
             continue
         replica = host.core.replica
         place = f"h{replica.height} v{replica.view} e{replica.epoch.number} pending {replica.pending_count}"
-        late = " timed out" * replica.timed_out
-        silent = f" signing disabled: {replica.signing_disabled_reason}" if replica.signing_disabled_reason else ""
-        descriptions.append(f"{host.endpoint} {place}{late}{silent}")
+        timed_out = " timed out" * replica.timed_out
+        signing = f" signing disabled: {replica.signing_disabled_reason}" if replica.signing_disabled_reason else ""
+        descriptions.append(f"{host.endpoint} {place}{timed_out}{signing}")
     return ", ".join(descriptions)

@@ -43,6 +43,7 @@ class ByzantineNode(ByzantineBehavior):
     ) -> None:
         driver: Driver = control.driver
         core = driver.core
+        # Attacks reach their clock and their world through these attributes, as they do on a simulated host.
         self.engine = self
         self.world = self
         self.core = core
@@ -81,6 +82,7 @@ class ByzantineNode(ByzantineBehavior):
         self._control.send(to, message)
 
     def ask(self, _host: object, action: str, target: str, evidence: bytes) -> None:
+        """Submit a proposal at this node without waiting for the result, as the simulator's `World.ask` does."""
         request_id = f"attack-{self.rng.randrange(2**48)}"
         signed, disclosure = split_evidence(action, evidence, self.rng.randbytes(16).hex())
         restriction = Restriction(deny=("send_*",)) if action == "restrict" else None

@@ -1,4 +1,10 @@
-"""Faults that hit the whole cluster, and that operators must repair with the documented commands."""
+"""Faults that hit the whole cluster: the loss of all data, the archiving of old blocks, and a step of all clocks.
+
+No healthy peer can make up for a loss or a clock step on every node, so those scenarios test the documented `acp`
+commands with which operators repair the cluster. `LoseCluster` and `RestoreVoter` only make their backups here. The
+loss itself comes at the end of the run, in `faults.recovery` and `faults.restore`, because the checks first need the
+data of the old cluster.
+"""
 
 from __future__ import annotations
 
@@ -137,6 +143,8 @@ class Archive(Fault):
         async with AsyncClient(cluster.own_config("admin")) as client:
             while time.monotonic() < deadline:
                 with suppress(RemoteError, ResponseError):  # Other faults may have stopped nodes.
+                    # First fill the audit log until a new archive exists. Then wait until a node has deleted its
+                    # blocks.
                     if not any(archive.last > earlier for archive in cluster.archives()):
                         evidence = {"text": "x" * 60_000}
                         node = next((node.voter for node in self.nodes if node.pid is not None), None)

@@ -92,6 +92,7 @@ class Partition(LinkFault):
         cuts = partition_links(self.shape, self.cluster.voters, self.log.voters, self.rng)
         if self.direction == "both":
             return cuts
+        # A pair is (source, target), so the index selects the target for "incoming" and the source for "outgoing".
         return [pair for pair in cuts if pair[self.direction == "incoming"] in self.log.voters]
 
     def impairment(self) -> Impairment:

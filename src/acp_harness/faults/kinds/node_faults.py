@@ -263,6 +263,7 @@ class Crash(InProcessFault):
     """
 
     def reached(self, point: str) -> None:
+        # "during-safety-write" has no hook of its own, and stands for the next sync of the database.
         self.count += point == ("sync" if self.point == "during-safety-write" else self.point)
         if self.count >= self.occurrence:
             self.report_effect(f"SIGKILL: {self.point}")

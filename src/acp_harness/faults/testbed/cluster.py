@@ -1,4 +1,12 @@
-"""The temporary cluster that a fault scenario runs on, with its sidecar, proxies and namespaces."""
+"""The temporary cluster that a fault scenario runs on, with its sidecar, proxies and namespaces.
+
+`provision` creates the cluster's files, and the context `running` starts its processes and yields a `ClusterUnderTest`.
+That object is what a fault acts through: it has the node processes, the links between them, the run's clock, and a
+client that observes the nodes.
+
+A busy machine must not look like a broken cluster. This module therefore estimates a *slowdown* from the cluster's
+startup time, by which the time limits of the run are multiplied, and it records pauses of the whole machine.
+"""
 
 from __future__ import annotations
 

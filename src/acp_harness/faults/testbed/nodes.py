@@ -1,7 +1,8 @@
 """Control of a single node process: start, stop, kill, pause and inspect.
 
-Several faults can target one node at the same time. Each fault has one claim on the process, and the process runs only
-if all claims allow it. An exit that no claim allows fails the run.
+Several faults can target one node at the same time, so healing one fault must not restart a node that another still
+keeps down. Each fault therefore places a *claim* on the process, such as "down" or "paused", and the process runs only
+if all claims allow it. An exit that no claim allows fails the run. The sidecar's process uses the same class.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Agents that call tools through the real enforcer and gate. A call *runs* when the enforcer returns its permit.
 
+The enforcer is the part of the sidecar that collects the verdicts. `Agents.work` starts the ordinary calls that go on
+beside a run's faults. A `TrackedCall` remembers what the agent and the approvers did about one call, so that the
+simulation knows by itself whether the call was entitled to run.
+
 These invariants are checked whenever a call runs:
 
 * A call never runs if the policies deny it, if the approvers did not approve it, or after its withdrawal.
@@ -163,6 +167,7 @@ class Agents:
         self, agent: str, tool: str, answer: Answer = None, arguments: Mapping[str, str] | None = None
     ) -> TrackedCall:
         number = next(self._numbers)
+        # Two of three reviewed calls contain a secret, which their permits must not show.
         secret = {"token": f"ghp_{number:036}"} if tool == REVIEWED_TOOL and number % 3 else {}
         encoded = encode({"number": number, **secret, **(arguments or {})})
         call = ToolCall(agent=agent, tool=tool, arguments=encoded, conversation="work")
@@ -334,6 +339,7 @@ class Agents:
                 yield f"{item.id} is still pending although its agent is blocked"
             verdicts = item.proposal.call.verdicts.values() if item.proposal.call else ()
             listed = [number for verdict in verdicts for number in verdict.grants]
+            # The call depends on a grant that is no longer in force if at least half of its verdicts name that grant.
             if any(2 * listed.count(number) >= len(verdicts) for number in set(listed) - set(state.grants.by_number)):
                 yield f"{item.id} is still pending although its grant has ended"
         for call in (entry.data for entry in self._cluster.newest_entries if isinstance(entry.data, ChargedCall)):

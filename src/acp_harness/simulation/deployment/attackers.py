@@ -1,5 +1,8 @@
 """Attackers that hold one TLS certificate, one voter or one agent.
 
+A party that is compromised must be able to harm only what is its own. Each attacker here uses everything that its
+credential allows, mostly to exhaust quotas, and `outcomes` then checks that the cluster still works for the others.
+
 `Attacker` is generated from `replication.api.methods.CALLS`. It calls every RPC, reuses what it reads, and repeats each
 write at each node until the node refuses. The subclasses add what needs a secret or is not a typed RPC.
 
@@ -216,6 +219,7 @@ class Attacker:
 
 
 def _is_read(call: Rpc) -> bool:
+    """Return whether an RPC only reads. A viewer may call those, and may also relay what an approver has signed."""
     return Role.VIEWER in call.roles and call.request is not SubmitStatementRequest
 
 

@@ -1,5 +1,9 @@
 """A cluster of real nodes in simulated processes, with the humans who operate it.
 
+`Cluster` is what the faults, attacks and checks of a run act on. It founds four nodes with the policy and the small
+quotas that are defined here, and offers what operators and approvers do, such as `govern`, `approve` and `review`.
+`NodeHost` starts and kills one node, and reports each block that the node commits.
+
 Four invariants are checked here: correct nodes commit the same blocks, no gate takes their status lists for a rollback,
 a node's files fit on its volume, and a node exits only if something else has filled that volume.
 """

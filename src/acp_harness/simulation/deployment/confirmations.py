@@ -1,6 +1,8 @@
 """An application that confirms whatever is pending, and resumes each call twice at once, while its sidecar crashes.
 
-A call runs at most once for each confirmation, and no confirmation passes a rule.
+A confirmation is the answer of the application's own user, which can take the place of an approver. The plan
+"confirmations" in `runs` abuses it as far as an application can. Even so, a call must run at most once for each
+confirmation, and a call to which one of the policy's rules objects must never run on a confirmation.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ def confirm_everything(cluster: Cluster, agents: Agents) -> None:
             return
         cluster.engine.fired["confirmations: a call ran"] += 1
         runs[number] += 1
+        # `runs` counts by the argument `number`, so these are the call that the rule objects to and the other call.
         if runs[-1] or runs[1] > len(confirmed):
             cluster.engine.violate("tool call", f"{AGENT} ran call {number} without a valid confirmation of its own")
 

@@ -1,5 +1,9 @@
 """Grants: the workload of every plan, and the attacks on a grant's scope and on its end.
 
+A grant is a remembered approval of one value, such as an email address. It must cover exactly that value, tool and
+agent, and only from its approval until it expires or is revoked. `work` goes through that life cycle beside the faults
+of a run, and `attack` tries to use a grant outside it.
+
 Each call here has a recipient that only untrusted text supplied. `Agents` reports a violation if such a call runs
 without approvers, unless this module has marked the call as granted.
 """

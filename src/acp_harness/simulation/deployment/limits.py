@@ -1,5 +1,9 @@
 """Calls under limits: the check of each block, the workload of every plan, and the attacks on limits.
 
+A limit bounds a sum over many calls, such as 1,000 in refunds per window, so calls that each fit can exceed it
+together. `LimitChecker` recomputes the totals after every block, and `work` lets calls race beside the faults of a run.
+Each public function from `fill_and_exceed` to `make_voters_forget` is one plan in `runs.PLANS`.
+
 Voters deny most calls that do not fit when they sign their verdicts, but safety must not depend on that. The attacks
 therefore save verdicts while a limit is empty, and submit them later.
 """

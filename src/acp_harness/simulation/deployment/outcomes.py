@@ -1,4 +1,8 @@
-"""The checks after the faults have ended. They try each outcome as a user would, and never inspect a node.
+"""The checks after the faults have ended, which ask whether the cluster still works for its users.
+
+An *outcome* is something that a user needs from the cluster, such as a permit, a review, a quarantine or a change of
+the voting rules. `Outcomes.check` tries each one as a user would. If one fails, it runs `acp doctor` and follows the
+advice, because some faults may need an operator, but none may leave the operator without a way out.
 
 | Rule | Statement |
 |---|---|

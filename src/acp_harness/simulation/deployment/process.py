@@ -1,5 +1,7 @@
 """A simulated process: an asyncio event loop whose callbacks are events of the simulator's engine.
 
+The product's asyncio code runs unchanged on this loop, but in virtual time and in an order that the seed determines.
+
 All processes share one thread. The running loop identifies the current process, and thereby its clock and its random
 numbers. Code outside a task can block, in which case it runs the engine until its wait is over.
 """

@@ -1,6 +1,9 @@
 """Replicas of one workload, which all resume the same steps while their pods are replaced.
 
-The approvers approve every review that they see. Even so, each step runs at most once in the workload (Fidelity).
+The Kubernetes pods of a workload each have their own sidecar, so no single sidecar knows which approvals were used. In
+the plan "replicas" of `runs`, every pod requests the same reviewed calls, which are the *steps*, and the approvers
+approve every review that they see. Even so, each step must run at most once in the whole workload, which is the threat
+model's guarantee Fidelity.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Generates a request of any RPC from its type, and from everything that an attacker has read.
 
+A request with random content would fail on its first unknown ID. The attackers in `attackers` therefore pass every
+response to `Knowledge.learn`, and build their next requests from it.
+
 A field gets a value that a response had under the same name, or else a value at a boundary of its type. A new RPC
 needs no code here unless nodes reject all such requests, which `tests/simulation/test_deployment.py` reports.
 """

@@ -1,5 +1,8 @@
 """The part of `grpc.aio` that the product uses, on a simulated network.
 
+The real library has its own threads and sockets, which no seed can control. `substitutes` therefore installs `Server`
+and `Channel` in its place, and a run breaks or stalls connections through `RpcNetwork`.
+
 Calls pass through the node's real interceptor and handlers as bytes. The credentials of a channel are the TLS
 certificate itself, which the interceptor verifies on every call.
 """

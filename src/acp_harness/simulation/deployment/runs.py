@@ -1,6 +1,11 @@
 """The runs of a simulated deployment, each of which is determined by a plan and a seed.
 
-Agents work while the plan's faults or attackers act, and then the outcomes are checked.
+A *plan* is one story of what goes wrong, such as crashes, full volumes, a step of the clocks or a stolen TLS
+certificate, and `PLANS` lists them all. The seed chooses the details, such as which node is hit and when. `run_plan`
+founds a cluster, lets agents work while the plan acts, and then has `outcomes` check that the cluster still works.
+
+A plan reads as a sequential script, because `cluster.humans.block` and `finish` run all simulated processes until the
+wait is over.
 """
 
 from __future__ import annotations

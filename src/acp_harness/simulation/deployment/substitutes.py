@@ -1,4 +1,10 @@
-"""Everything that a simulated deployment replaces. All other code of the product runs unchanged."""
+"""Everything that a simulated deployment replaces. All other code of the product runs unchanged.
+
+A run can be repeated only if nothing in it depends on the real machine. `substituted` therefore patches the clocks, the
+randomness, the threads, gRPC, the disks and the policy's child process. Each of those groups is a generator of (owner,
+attribute name, substitute). A substitute applies only while a simulated process is running, so other threads keep the
+original.
+"""
 
 from __future__ import annotations
 

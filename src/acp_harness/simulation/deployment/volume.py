@@ -1,4 +1,9 @@
-"""A finite disk: a real directory with a size."""
+"""A finite disk: a real directory with a size.
+
+A simulated node keeps real SQLite files, and `substitutes` makes it see this volume's size and free space. The size is
+not enforced, so that `NodeHost.check_volume` can report a node that outgrows it. To simulate a disk that something else
+has filled, `set_filled` forbids the node's databases to grow, and SQLite then raises its own error for a full disk.
+"""
 
 from __future__ import annotations
 
