@@ -238,12 +238,10 @@ def diagnose(observed: Observations) -> list[DoctorFinding]:
             *_check_membership(observed),
             *_check_audit_logs(observed),
             *_check_activity(observed),
-        ]
-        findings += [
             *_check_vote_concentration(observed, overview.status),
             *_check_approver_groups(observed, overview.status),
+            *_check_progress(observed),
         ]
-        findings += _check_progress(observed)
     return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
 
 

@@ -83,12 +83,6 @@ async def examine_nodes(
     return [*diagnose(observed), *permits, *_check_policies(observed.statuses, note), *lists], online
 
 
-def _with_impact(unusable: list[DoctorFinding], sources: int) -> list[DoctorFinding]:
-    """Add the impact to the findings about unusable status lists. A gate needs only one node with a usable list."""
-    impact = Availability.UNAVAILABLE if len(unusable) == sources else Availability.HEALTHY
-    return [replace(finding, impact=impact) for finding in unusable]
-
-
 def online_endpoints(config: ClientConfig, statuses: Mapping[str, ClusterStatus]) -> tuple[Endpoint, ...]:
     """Return the endpoints of the nodes that have reported their status."""
     addresses = _addresses(statuses)
@@ -212,7 +206,9 @@ async def check_node_lists(
 
     async with AsyncClient(replace(config, endpoints=nodes), rounds=1) as client:
         findings = await asyncio.gather(*(check(node.voter_id) for node in nodes))
-    return _with_impact(list(filter(None, findings)), len(nodes))
+    # A gate needs only one node with a usable list.
+    impact = Availability.UNAVAILABLE if all(findings) else Availability.HEALTHY
+    return [replace(finding, impact=impact) for finding in findings if finding]
 
 
 async def pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, float]:
@@ -337,7 +333,6 @@ def _probe(endpoint: Endpoint) -> str:
     try:
         with socket.create_connection(split_address(endpoint.address), PROBE_TIMEOUT_SECONDS) as connection:
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
-            connection.settimeout(PROBE_TIMEOUT_SECONDS)
             response = connection.recv(64)
     except ConnectionRefusedError:
         return f"no process is listening on {endpoint.address}"

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from replication._util.grouping import group_by_key
 from replication.admin.doctor.checks import Availability, DoctorFinding, Severity
 from replication.api.messages.cluster import PolicyInfo
+from replication.consensus.rules import max_byzantine_faults
 from replication.policy.settings import PolicyKind
 
 _ADVICE = "Give every voter the same policy files and [policy] table, and run acp policy reload."
@@ -31,7 +32,7 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
     """
     automatic = sorted(node for node, policy in policies.items() if policy.kind != PolicyKind.MANUAL)
     possible = len(automatic) + max(voters - len(policies), 0)
-    needed = min(quorum + (voters - 1) // 3, voters)
+    needed = min(quorum + max_byzantine_faults(voters), voters)
     if automatic and possible < needed:
         faults = possible - quorum + 1
         cause = "one fault sends" if faults == 1 else f"{faults} faults send"

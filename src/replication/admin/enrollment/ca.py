@@ -411,8 +411,7 @@ def renew_clients(directory: Path, days: float, *, rotate_key: bool = False) -> 
     """
     ca = load_ca(directory)
     genesis = load_genesis(directory / "genesis.json")
-    role_names = {role.value for role in Role}
-    names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in role_names]
+    names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in set(Role)]
     with wrap_write_errors(directory):
         ca.issue_clients(genesis, [Role(name) for name in names], days, rotate_key=rotate_key)
     return names

@@ -22,6 +22,7 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication._util.tasks import cancel_all, wait_at_most
 from replication._util.times import host_time_ms
@@ -151,13 +152,10 @@ class Executor:
                 self._not_before[receipt] = math.inf
                 self._tasks.create_task(self._deliver(receipt, digest, attempt))
         # Actions on the same target run in decision order, even while an earlier action is waiting for a retry.
-        oldest: dict[str, PendingAction] = {}
-        for pending in sorted(
-            filter(self._needs_execution, pending_actions.values()), key=lambda pending: pending.sequence
-        ):
-            oldest.setdefault(pending.target or pending.proposal, pending)
+        waiting = sorted(filter(self._needs_execution, pending_actions.values()), key=lambda pending: pending.sequence)
+        queues = group_by_key((pending.target or pending.proposal, pending) for pending in waiting)
         unreported = dict(self.journal.undelivered())
-        for target, pending in oldest.items():
+        for target, (pending, *_later) in queues.items():
             must_wait = (
                 target in self._busy_targets or pending.proposal in self._not_before or pending.proposal in unreported
             )

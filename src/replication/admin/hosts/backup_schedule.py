@@ -10,7 +10,7 @@ import logging
 import re
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -124,8 +124,6 @@ class BackupSeries:
         files = []
         for file in self.directory.glob(f"*{self.suffix}"):
             if (match := pattern.fullmatch(file.name)) is not None:
-                try:
+                with suppress(ValueError):  # The digits are not a date.
                     files.append((dt.datetime.fromisoformat(match[1]).timestamp(), file))
-                except ValueError:
-                    continue
         return sorted(files)

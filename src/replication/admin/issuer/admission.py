@@ -170,9 +170,8 @@ class Issuer:
             if was_founded != (genesis is not None):
                 return None
             is_repeat = grant.is_used and record.request is not None and _has_same_key(record.request, request)
-            if not is_repeat:
-                may_replace = grant.may_replace or grant.is_used
-                grant = replace(grant, is_used=True, readmitted_key="", may_replace=may_replace)
+            if not is_repeat:  # A used token passes here only for a readmitted key, which replaces the lost one.
+                grant = replace(grant, is_used=True, readmitted_key="", may_replace=grant.may_replace or grant.is_used)
             if request.role in SIGNING_ROLES:
                 self._check_member(registry, genesis, request, grant)
             holder = record if is_repeat else self._succeed(record, grant, genesis)

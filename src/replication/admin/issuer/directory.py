@@ -104,8 +104,8 @@ class IssuerDirectory:
 
     def intermediate(self) -> CertificateAuthority:
         """Return the intermediate CA."""
-        key, certificate = split_key(read_private(self.intermediate_file))
-        return CertificateAuthority(self.path, certificate, key)
+        key, start, rest = read_private(self.intermediate_file).partition(_CERTIFICATE_START)  # The key comes first.
+        return CertificateAuthority(self.path, start + rest, key)
 
     def save_intermediate(self, certificate: bytes, key: bytes) -> None:
         """Replace the intermediate CA. One file has both parts, so that a crash cannot separate them."""
@@ -123,9 +123,3 @@ class IssuerDirectory:
             "UTC. No TLS certificate that it signs is valid after that time."
             f"{root_advice} Run: acp admin issuer rotate --issuer-dir {shell_quote(self.path)} --ca-dir CA_DIR"
         )
-
-
-def split_key(pem: bytes) -> tuple[bytes, bytes]:
-    """Split PEM data into the private key at its start and the certificates that follow."""
-    key, start, rest = pem.partition(_CERTIFICATE_START)
-    return key, start + rest

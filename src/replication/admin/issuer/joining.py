@@ -23,7 +23,7 @@ from replication._util.codec import encode_pretty
 from replication._util.files import locked_directory, read_file, write_file
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
-from replication.admin.enrollment.ca import is_ca_dir, parse_file, read_enrollment_file, wrap_write_errors
+from replication.admin.enrollment.ca import fingerprints, is_ca_dir, parse_file, read_enrollment_file, wrap_write_errors
 from replication.admin.enrollment.join_request import Invitation, JoinRequest, parse_request
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.errors import (
@@ -340,8 +340,8 @@ def _check_enrolled(options: JoinOptions, token: Token, roles: list[Role]) -> Id
     _check_cluster(options, current.identity.cluster, str(directory))
     if options.node:
         options.node.for_existing_node(directory)
-    trusted = pki.load_ca_bundle(read_enrollment_file(credential_paths(directory, token.role).ca_bundle))
-    if not any(pki.fingerprint(pki.certificate_to_pem(ca)) in token.authorities for ca in trusted):
+    trusted = fingerprints(read_enrollment_file(credential_paths(directory, token.role).ca_bundle))
+    if not any(authority.hex() in trusted for authority in token.authorities):
         raise TokenMismatchError(
             f"{directory} does not trust the token's CA. If the CA was rotated, copy the new ca.crt to this host and "
             f"run: acp admin certs trust {shell_quote(directory)} ca.crt"

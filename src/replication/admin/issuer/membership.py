@@ -122,7 +122,7 @@ class MembershipKeeper:
         evidence = json.loads(encode(change))
         async with self._connect() as client:
             previous = await _last_proposal(client, record) if record.proposal_id else None
-            if previous is None or _is_finished(previous):
+            if previous is None or previous.approved or previous.status is ProposalStatus.EXPIRED:
                 # A repeat after a crash has the same request ID, and therefore creates no second proposal.
                 request_id = f"join-{digest_of((record.grant, record.proposal_id, change))[:32]}"
                 proposal = await client.propose(
@@ -157,8 +157,3 @@ async def _last_proposal(client: AsyncClient, record: NameRecord) -> ProposalInf
             raise
         return None
     return proposal if (proposal.action, proposal.target) == (GOVERNANCE, record.name) else None
-
-
-def _is_finished(proposal: ProposalInfo) -> bool:
-    """Return whether a proposal has ended in any other way than by rejection."""
-    return proposal.approved or proposal.status is ProposalStatus.EXPIRED

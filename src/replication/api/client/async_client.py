@@ -19,6 +19,7 @@ import msgspec
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from agent_consensus.formats.names import is_family
 from replication._util.codec import encode
+from replication._util.grouping import group_by_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
@@ -1217,9 +1218,8 @@ def has_stale_reachability(statuses: Mapping[str, ClusterStatus], since_ms: floa
 
     A report is stale if the reporting node has had no message from the voter for more than `since_ms`.
     """
-    newest: dict[str, int] = {}
-    for status in statuses.values():
-        for state in status.voters:
-            if state.reachable and state.id not in statuses:
-                newest[state.id] = min(state.silent_ms, newest.get(state.id, state.silent_ms))
-    return any(silent_ms > since_ms for silent_ms in newest.values())
+    states = (state for status in statuses.values() for state in status.voters)
+    silences = group_by_key(
+        (state.id, state.silent_ms) for state in states if state.reachable and state.id not in statuses
+    )
+    return any(min(silent_ms) > since_ms for silent_ms in silences.values())

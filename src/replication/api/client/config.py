@@ -360,7 +360,7 @@ def _certificate_path(clients: Path, role: str) -> Path:
     if role and role not in ROLES:
         raise UsageError(f"{role!r:.80} is not a client role. Choose one of: {', '.join(ROLES)}.")
     available = [candidate for candidate in ROLES if (clients / f"{candidate}.crt").is_file()]
-    if (role or None) not in (None, *available) or not available:
+    if not available or (role and role not in available):
         problem = f"{clients} has no certificate{f' for {role}' if role else ''}"
         raise ConnectionSettingsError(
             f"{problem}. Get one with acp join. The directory has these roles: {', '.join(available)}."
