@@ -1,5 +1,8 @@
 """Conversion between the typed API values of `replication.api.messages` and their protobuf messages.
 
+Protobuf accepts any value of the right type, such as an ID of any length. Clients and nodes therefore work with msgspec
+structs, whose fields declare their allowed values, and `from_message` validates each message while converting it.
+
 A struct and its message have the same field names, with two mappings:
 
 * A dictionary field `x` is sent as JSON text in the message field `x_json`.

@@ -1,4 +1,9 @@
-"""The table of client RPCs, with the request and response types of each and the roles that may call it."""
+"""The table of client RPCs, with the request and response types of each and the roles that may call it.
+
+Clients and nodes both look up a request's type in `CALLS`, so they agree on how it is sent and who may send it. Only
+the access rules are written out here. The rest follows from the protobuf definitions by name: `ProposeRequest` belongs
+to the method `Propose`, and its base class `Request[ProposalInfo]` gives the type of the response.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +142,7 @@ _UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListE
 """The reads that need no signature. Two return proofs, and the status must be readable at a node that is no voter."""
 
 
-def _call(request: type[Any], roles: frozenset[Role]) -> Rpc:
+def _describe_rpc(request: type[Any], roles: frozenset[Role]) -> Rpc:
     method = request.__name__.removesuffix("Request")
     modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
     services = (service for module in modules for service in module.DESCRIPTOR.services_by_name.values())
@@ -159,5 +164,5 @@ def _call(request: type[Any], roles: frozenset[Role]) -> Rpc:
     )
 
 
-CALLS: Final = {request: _call(request, roles) for request, roles in _ROLES.items()}
+CALLS: Final = {request: _describe_rpc(request, roles) for request, roles in _ROLES.items()}
 """Every client RPC, by the type of its request."""

@@ -1,5 +1,8 @@
 """The automatic renewal of the TLS certificate in a directory that joined through an issuer.
 
+The issuer is the service that gives hosts their TLS certificates. Nodes and clients poll a `Renewer`, which asks the
+issuer for a new certificate after two thirds of the lifetime, and retries if that fails.
+
 A `Renewer` only replaces the files. Nodes (`node.setup.tls_reload`) and clients (`api.client.credentials`) follow the
 files, whichever process replaced them. Any number of processes can renew one directory: they take turns under a file
 lock, and only the first finds the certificate due.
@@ -154,6 +157,7 @@ class Renewer:
         self._failures = 0
         self._retry_at = 0.0
         self._early_at = 0.0
+        """The monotonic time from which `report_distrust` takes effect again."""
         self._warn_at = 0.0
         _renewers.add(self)
 
@@ -258,6 +262,7 @@ class Renewer:
         headers = issuer_headers(issuer.service_account_token, RenewalError)
         signing_key = SigningKey.load(paths.signing_key) if self._identity.role in SIGNING_ROLES else None
         finish_installation(paths)
+        # The issuer knows a node or an executor by its signing key, so only these get a new TLS key.
         key = read_private(paths.tls_key) if signing_key is None else pki.create_csr(self._identity.name)[1]
         request = create_request(self._identity, key, signing_key, host_time_ms())
         with ThreadPoolExecutor(1) as thread:  # The calling thread may be running an event loop.

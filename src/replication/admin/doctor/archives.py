@@ -1,4 +1,11 @@
-"""The checks of `acp doctor` on the nodes' archive directories."""
+"""The checks of `acp doctor` on the nodes' archive directories.
+
+Before a node deletes old blocks, it exports them to a compressed file, called an archive. The deletion needs a decision
+of the voters, called a checkpoint, and a node that cannot write its archive approves none. If too few nodes approve
+checkpoints, the audit log eventually fills up, so the doctor reports problems with these directories early.
+
+Each node describes its directory in its answer to the permit probe, so the caller is `permits.diagnose_permits`.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +55,13 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
                 advice,
                 kind="archives-damaged",
             )
-        if filling := _filling(node, directories):
+        if advice := _advice_for_gaps(node, directories):
             blocks = ", ".join(f"{gap.first} to {gap.last}" for gap in health.gaps)
             yield DoctorFinding(
                 Severity.WARNING,
                 node,
                 f"the node's archives lack the blocks {blocks}",
-                filling,
+                advice,
                 kind="archives-missing",
             )
         if health.expired:
@@ -68,7 +75,7 @@ def diagnose_archives(directories: Mapping[str, ArchiveHealth], quorum: int = 0)
             )
 
 
-def _filling(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
+def _advice_for_gaps(node: str, directories: Mapping[str, ArchiveHealth]) -> str:
     """Return the advice that fills a node's gaps from the node that has the most of the missing archives.
 
     The advice is empty if no node has any of them. Operators have then moved or deleted them, as they may at any time.

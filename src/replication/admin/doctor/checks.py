@@ -1,7 +1,11 @@
-"""The health checks behind `acp doctor`.
+"""The general health checks of `acp doctor`, and the `DoctorFinding` in which every check reports a problem.
 
-This module does no I/O: the caller queries the nodes and passes the results to `diagnose`. No single node is trusted,
-so disagreement between nodes is itself a finding.
+`examination` asks the nodes for their status, and passes the answers to `diagnose` as `Observations`. This module does
+no I/O. Each `_check_` function covers one subject, such as the quorum, the clocks or the TLS certificates, and yields
+a finding with advice for each problem.
+
+Any one node may lie. For facts about the whole cluster, the checks therefore use the answer that most nodes give
+(`agreed_overview`), and they report it as a finding when the nodes' audit logs disagree.
 """
 
 from __future__ import annotations
@@ -144,6 +148,7 @@ class CertificateState:
         files = followed_files(config)
         renewer = None if files is None else files.renewer
         current = config if files is None else files.current()  # A service outlives the certificate that it loaded.
+        # The path leads from the client's certificate to the root, so the slice has only the CAs, the root first.
         issuers = zip(
             ("root", "intermediate"), verified_path(current.certificate, current.ca_certificate)[:0:-1], strict=False
         )
@@ -263,7 +268,7 @@ def _name_files(agents: Sequence[str]) -> str:
 
 
 def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
-    """List the operator's exceptions to the invariant "No single party"."""
+    """Note each setting with which the operator lets a single voter, approver or application allow a call."""
     note = partial(DoctorFinding, Severity.NOTE, "cluster")
     if not cluster.f:
         # Two or three voters sign a permit in pairs, but one trust domain and one voter's report count as f + 1.
@@ -355,7 +360,7 @@ def _check_commits(observed: Observations, cluster: ClusterStatus) -> Iterator[D
     Waiting commands prove one only if no fault is tolerated, because a faulty voter can submit commands that are not
     due yet. They are still the only sign of a cluster in which too few nodes take part to replace the coordinator.
     """
-    idle = {
+    idle = {  # `earlier` has an older status of a node only if that node has committed no block since.
         node: status for node, status in observed.statuses.items() if observed.earlier.get(node, status) is not status
     }
     stalled = [
@@ -400,6 +405,7 @@ def _check_progress(observed: Observations) -> Iterator[DoctorFinding]:
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[DoctorFinding]:
     """Warn if one key is pinned at more than f voters, or if f keys can cast the votes of a quorum.
 
+    A client key that a voter pins can cast that voter's vote, so stealing the key is as good as compromising the voter.
     The search for f keys is a greedy set cover: it has no false positives, but it may miss a combination.
     """
     if not cluster.f:
@@ -626,7 +632,8 @@ def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[D
     when = _describe_expiry(left)
     if state.renewal_error:
         message = f"the TLS certificate {when}, and cannot renew itself: {state.renewal_error[:1000].rstrip('.')}"
-        # A client with a read-only directory knows of its problem before any renewal has failed.
+        # A client with a read-only directory knows of its problem before any renewal has failed. Renewals begin when
+        # a third of the lifetime is left, and `left` is in seconds.
         kind = "read-only" if owner == THIS_CLIENT and 3000 * left > state.lifetime_ms else "certificate"
         yield DoctorFinding(severity, owner, message, "Fix the cause. The renewal is retried automatically.", kind=kind)
     else:

@@ -1,6 +1,14 @@
 """The examination of a running cluster, which `acp doctor`, `acp status`, the console and the notifier share.
 
-It needs only a viewer's TLS certificate, and changes nothing. The other modules here judge what it collects.
+This module makes the network calls, and the other modules of the package judge the answers. `examine_cluster` works in
+two steps:
+
+1. `collect_observations` asks every node for its status, and for what its audit log says about the cluster.
+2. `examine_nodes` tries what a sidecar would do, because a node can report a good status and still fail agents. It asks
+   each voter for a verdict on a test call, the *permit probe*, and downloads the *status list*, which says which
+   agents are stopped.
+
+The examination needs only a viewer's TLS certificate, and changes nothing.
 """
 
 from __future__ import annotations
@@ -241,7 +249,7 @@ async def collect_observations(config: ClientConfig, seconds: float, note: Note)
         hashes = await _fetch_hashes(client, statuses, seconds)
     responding_addresses = set(map(_addresses(statuses).get, statuses))
     failures = {
-        endpoint.voter_id: await asyncio.to_thread(_probe, endpoint)
+        endpoint.voter_id: await asyncio.to_thread(_explain_silence, endpoint)
         for endpoint in endpoints
         if endpoint.voter_id not in statuses and endpoint.address not in responding_addresses
     }
@@ -325,7 +333,7 @@ async def _fetch_hashes(
     return hashes
 
 
-def _probe(endpoint: Endpoint) -> str:
+def _explain_silence(endpoint: Endpoint) -> str:
     """Probe the port of an unresponsive node, and describe the likely cause of the failure.
 
     The probe sends a plaintext HTTP/2 connection preface and examines the reaction.
@@ -340,7 +348,7 @@ def _probe(endpoint: Endpoint) -> str:
         return f"{endpoint.address} accepts connections but does not respond; check whether the process is suspended"
     except OSError as error:
         return f"{endpoint.address}: {error.strerror or error}"
-    if len(response) > 9 and response[3:4] == b"\x04":
+    if len(response) > 9 and response[3:4] == b"\x04":  # The 9-byte header of an HTTP/2 frame of the type SETTINGS.
         return f"{endpoint.address} serves HTTP/2 without TLS; either it is not a node or a proxy terminates TLS"
     return (
         f"{endpoint.address} rejects this client; check that the client's TLS certificate is valid and belongs to "

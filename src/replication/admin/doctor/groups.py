@@ -1,4 +1,13 @@
-"""Finds the groups of approvers that cannot decide, now or after a governance change. This module does no I/O."""
+"""Finds the groups of approvers that cannot decide, now or after a change of the cluster. This module does no I/O.
+
+A policy or a voting rule can require approvals from a group, such as two members of `oncall`. If too few members are
+enrolled, the group can never supply them, and operators would otherwise find that out only when a call waits. A policy
+also requires approvals from several *trust domains*. A trust domain is all keys that an attacker obtains by
+compromising one host or console, so two approvers on the same console count once.
+
+`acp doctor` reports the result of `blocked_groups`. `acp vote` and the console show `change_warnings` with a governance
+proposal, so that operators see the effect of a change before they approve it.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +63,7 @@ def blocked_groups(
     followers = group_by_key((followed, node) for node in sorted(policies) for followed in policies[node].groups)
     for followed, nodes in followers.items():
         members = [approver for approver in approvers if followed.group in approver.groups]
+        # Each member counts with the device that has the fewest trust domains.
         devices = (min((device.trust_domains for device in item.devices), key=len, default=()) for item in members)
         domains = followed.required_domains(max_faulty)
         needed = max(followed.approve, domains)

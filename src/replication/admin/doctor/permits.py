@@ -1,6 +1,8 @@
-"""The checks of `acp doctor` that concern permits: the probe of each voter, quotas and recent problems.
+"""The checks of `acp doctor` that tell whether tool calls can get permits. This module does no I/O.
 
-This module does no I/O.
+`examination` sends each voter a *probe*: a test call that passes through the node's clock check, policy, verdict log
+and signature like a real one. `check_probe` verifies one voter's answer. The answer also says how full the node's
+quotas are, and which problems real calls had in the last five minutes. `diagnose_permits` turns all this into findings.
 """
 
 from __future__ import annotations
@@ -89,6 +91,7 @@ def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes
     verdict = batch.verdicts[0]
     if not verdict.is_about(request) or not batch.verifies(request.cluster, public_key):
         return ProbeResult("the verdict is not signed with the voter's key for this probe", response.health)
+    # A probe must authorize nothing, so even one that passes is denied. The code tells whether it reached the policy.
     if verdict.value is not VerdictValue.DENY or verdict.code not in (
         VerdictCode.PROBE_PASSED,
         VerdictCode.POLICY_FAILED,
@@ -158,6 +161,7 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[DoctorFinding]:
         if problem.cause in _PROBLEMS and problem.cause != VerdictCode.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
+            # Only a cause that is a `VerdictCode` has failed a request. With a `Problem`, the voter still judged it.
             impact = Availability.HEALTHY if problem.cause in set(Problem) else Availability.DEGRADED
             yield DoctorFinding(
                 Severity.WARNING, node, message, advice, impact, kind=f"recent-{problem.cause}".replace("_", "-")

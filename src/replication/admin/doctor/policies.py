@@ -31,10 +31,10 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
     and gets no warning.
     """
     automatic = sorted(node for node, policy in policies.items() if policy.kind != PolicyKind.MANUAL)
-    possible = len(automatic) + max(voters - len(policies), 0)
+    maybe_automatic = len(automatic) + max(voters - len(policies), 0)
     needed = min(quorum + max_byzantine_faults(voters), voters)
-    if automatic and possible < needed:
-        faults = possible - quorum + 1
+    if automatic and maybe_automatic < needed:
+        faults = maybe_automatic - quorum + 1
         cause = "one fault sends" if faults == 1 else f"{faults} faults send"
         consequence = "every call needs approvers" if faults < 1 else f"{cause} every call to approvers"
         names = ", ".join(automatic)
@@ -71,7 +71,8 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             kind="few-checks",
         )
     holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
-    # A charge needs f + 1 verdicts, and a verdict with any other charge does not count.
+    # A charge is what a call adds to a limit. It needs f + 1 verdicts, which is at least a third of the voters, and a
+    # verdict with any other charge does not count.
     alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
     if len(policies) - len(alone) < quorum <= len(policies):
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"

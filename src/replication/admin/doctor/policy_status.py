@@ -1,6 +1,10 @@
 """The sentences about a voter's policy that `acp status`, `acp doctor` and the console share.
 
-Each value is one node's claim, so its length is limited here. The caller escapes the sentences.
+A node keeps running its previous policy until a reload succeeds, so the files on its disk may not be what decides its
+votes. Its status therefore includes a `PolicyInfo`, which `policy_problems` turns into problems with advice: a failed
+reload, an edit that is not active, or errors that the policy has raised.
+
+A faulty node can put any text in that report, so long values are shortened here. The caller escapes the sentences.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Assignment of listen addresses to the nodes of a new cluster."""
+"""Chooses the addresses of the nodes of a new cluster, and of their metrics endpoints.
+
+If the operator names hosts or a base port, each host's ports count up from that port, or from 7001. Otherwise the nodes
+get random free ports on the loopback interface, so that several clusters can run on one machine. Some time passes
+between choosing a port and starting its node, so `pick_free_ports` reserves each port that it returns.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,7 @@ def plan_metrics(addresses: Sequence[str]) -> list[str]:
     for address in addresses:
         if is_loopback(split_address(address)[0]):
             planned.append(f"{LOOPBACK}:{next(free)}")
-        else:
+        else:  # The endpoint listens on all interfaces, at the host's next unused port.
             host = address.rpartition(":")[0]
             planned.append(
                 f"{wildcard(host)}:{split_address(_next_unused_address(host, DEFAULT_METRICS_PORT, taken))[1]}"

@@ -214,7 +214,7 @@ def _append_line(file: Path, line: str) -> None:
     with wrap_write_errors(file), file.open("ab+") as stream:
         stream.seek(max(stream.tell() - 1, 0))
         lacks_newline = stream.read() not in (b"", b"\n")  # An editor or a crash may have removed the final newline.
-        stream.write(b"\n" * lacks_newline + f"{line}\n".encode("ascii"))
+        stream.write((f"\n{line}\n" if lacks_newline else f"{line}\n").encode("ascii"))
         stream.flush()
         os.fsync(stream.fileno())
 

@@ -1,5 +1,10 @@
 """The steps that create a cluster and the directories of its hosts, which `acp init`, `acp join` and the issuer share.
 
+1. `create_root_ca` creates the certificate authority (CA), and the invitation that identifies the future cluster.
+2. For each host, `generate_keys` creates its keys, and `request_for` its request for a TLS certificate.
+3. `found` builds the genesis file from the requests of the first voters and executors, which are called the *founders*.
+4. `install` completes each host's directory with the genesis file and the TLS certificate that the CA has signed.
+
 A CA directory has this layout:
 
     ca/ca.crt, ca/ca.key (0600)     the CA for TLS certificates (see `ca`)

@@ -1,6 +1,8 @@
-"""The options with which `acp join` configures a node.
+"""The options with which `acp join` configures a node, and how they become the node's config.toml.
 
-Each option either takes effect or is an error, for a new node and for an existing node.
+An operator can repeat `acp join` on a node that already exists, so `NodeOptions` handles both cases. An option must
+never be ignored silently. If it cannot take effect, for example because the node's settings file has a table that
+overrides it, the command fails and says which file to edit instead.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class NodeOptions:
         """
         if self.policy is not None:
             validate_policy_file(self.policy)
-        self.for_new_node(node_dir, NodeConfig("-", "localhost:1"))
+        self.for_new_node(node_dir, NodeConfig("-", "localhost:1"))  # A trial with a placeholder ID and address.
 
     def apply(self, node_dir: Path) -> None:
         """Apply the options to an existing node's config.toml, or raise `OperatorError` and change nothing."""

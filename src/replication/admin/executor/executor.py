@@ -1,7 +1,10 @@
-"""Executes approved decisions and signs a receipt for each outcome.
+"""Executes approved decisions and signs a receipt for each outcome. This is the main loop of `acp service execute`.
 
-The executor trusts no single voter. A current status list proves that a decision awaits execution, and the decision
-certificate proves its content.
+The voters only decide, for example to terminate an agent. An executor then acts on the decision outside the cluster,
+such as by deleting the agent's pod, and reports the outcome to the audit log in a signed *receipt*.
+
+The executor trusts no single voter. The status list, which a quorum signs, proves that a decision still awaits
+execution, and the decision certificate proves its content.
 
 Actions on the same target run one at a time, so a slow action delays only its own target. Each action runs at least
 once: after a crash between an action and its journal entry, the action runs again with the same idempotency key. The
@@ -149,7 +152,7 @@ class Executor:
             return
         for digest, attempt in (*self.journal.undelivered(), *self._reported_successes.items()):
             if (receipt := f"receipt on {digest}") not in self._not_before:
-                self._not_before[receipt] = math.inf
+                self._not_before[receipt] = math.inf  # `_deliver` sets the real time when it has finished.
                 self._tasks.create_task(self._deliver(receipt, digest, attempt))
         # Actions on the same target run in decision order, even while an earlier action is waiting for a retry.
         waiting = sorted(filter(self._needs_execution, pending_actions.values()), key=lambda pending: pending.sequence)

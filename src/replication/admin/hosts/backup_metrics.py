@@ -1,4 +1,8 @@
-"""The monitoring endpoint of `acp node backup --every`."""
+"""The monitoring endpoint of `acp node backup --every`.
+
+A scheduled backup that fails is only logged and retried, so the process looks healthy while the backups grow old. This
+endpoint reports how overdue the next backup is, as a Prometheus metric and as a health check.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Scheduled backups of one node in a directory, with retention.
+"""The schedule of `acp node backup --every`, which writes backups to a directory and deletes the oldest ones.
 
-The file names are the only state, so a restart neither skips a backup nor writes an additional one.
+`backups` creates each file, and this module decides when. A file's name contains its creation time, as in
+`node-1-20260131T120000Z.backup`. These names are the only state, so a restart neither skips a backup nor writes an
+additional one.
 """
 
 from __future__ import annotations

@@ -12,11 +12,12 @@ A backup is a single file with three parts:
 If the node is running, the blocks are fetched through its local socket, so that only the node ever opens its database.
 
 **A backup never contains the signing state.** A stale signing state would let the voter contradict statements that it
-signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new
-incarnation, and signs again only after its rejoin is committed. The only voter commits its own (see `only_voter`).
+signed after the backup. A restored node therefore behaves like a node that lost its disk: it copies blocks from its
+peers, and signs again only after they have committed its *rejoin*, the record of that loss. In a cluster of one voter,
+the restore commits that record itself (see `only_voter`).
 
-**A restore pins no key**, because the operator may have unpinned a stolen key since the backup. The backup's settings
-lack the pins, which it lists separately.
+**A restore pins no key.** A pinned client key can cast the node's vote, and the operator may have unpinned a stolen key
+since the backup. The backup therefore lists the pins apart from the settings, and a restore only reports them.
 
 Backup storage is not trusted. Every block must have a commit certificate and is executed again. All other files,
 including the genesis file, are accepted only if the passphrase authenticates them or the node directory already has
@@ -215,7 +216,7 @@ def back_up(
                 checked, file, _Log(store.state.height, store.chain.base.height, _stored_lines(store)), passphrase
             )
     with local_channel(checked) as channel:
-        page = _fetch_page(channel, MAX_INTEGER)
+        page = _fetch_page(channel, MAX_INTEGER)  # No block is that high, so this only asks for the node's height.
         lines = _fetched_lines(channel, page.checkpoint, page.height)
         return _write_backup(checked, file, _Log(page.height, page.checkpoint, lines), passphrase)
 

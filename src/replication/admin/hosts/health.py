@@ -1,4 +1,8 @@
-"""Connections to a node on the same host, through its local socket."""
+"""Connections to a node on the same host, for its health check and for backups of a running node.
+
+Both go through the local socket in the node directory. Only the node's user can open that socket, so the caller needs
+no TLS certificate.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """The systemd services of a host that `deploy/systemd/install.sh` has prepared, and their files in /etc/acp.
 
+On such a host, an operator runs commands such as `acp join` as root and names no directory. The command uses this
+module to select the service for a token's role (`select_service`), to write its options (`configure`) and a voter's
+settings (`settings_files`, `installing_settings`), and to `start` it. Each kind of service has its own system user.
+
 Root writes only to directories that belong to root. A service's own directory is under the control of that service,
 which could plant symbolic links there, so only the service's user ever touches it. Root copies only files
 that no other user controls, because a link could otherwise make it hand any file to a service.

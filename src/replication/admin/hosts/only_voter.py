@@ -1,16 +1,17 @@
 """The restore of a cluster's only voter, from a backup or from a disk snapshot (PROTOCOL.md §9).
 
-Any other voter is readmitted by its peers, who also have the blocks that it has lost. The only voter has to continue an
-outdated log, so the restore appends these blocks to it:
+Any other voter is readmitted by its peers, who also have the blocks that it has lost. The only voter has no peers, so
+it must continue an outdated audit log, although sidecars may already have seen later blocks. `acp node restore` calls
+`examine` to verify what is left, and then `OnlyVoter.repair`, which makes the log safe to continue by appending:
 
-1. The voter's rejoin, which records the loss of its disk.
-2. A clock repair. Its epoch outranks the lost blocks at every gate, and it voids all approvals, grants and charges, of
-   which the log cannot tell whether they were used.
+1. The voter's *rejoin*, which records the loss of its disk.
+2. A clock repair. It starts an epoch that every sidecar prefers to the lost blocks. It also voids all approvals, grants
+   and charges to limits, because the log cannot tell whether they were used.
 3. A restriction that sends every call to review, because the limits have forgotten what was spent.
-4. The holds that only the other sources have.
+4. The holds, such as quarantines, that were decided in the lost blocks and survive in a sidecar's status list.
 
-The blocks are signed into a draft, which then replaces the database in one step. A killed restore has therefore either
-published nothing, or has left a log that the next restore extends.
+The blocks are signed into a draft of the database, which then replaces the database in one step. A killed restore has
+therefore either published nothing, or has left a log that the next restore extends.
 """
 
 from __future__ import annotations
@@ -226,6 +227,7 @@ class OnlyVoter:
 
 
 _REVIEW: Final = "restrict", EVERY_TARGET, Restriction(review=("*",))
+"""The action, target and restriction of the hold that sends every call of every agent to review."""
 
 
 def _is_approved(store: Store, proposal: str) -> bool:

@@ -1,7 +1,12 @@
-"""Prepares a successor cluster from what is left of a cluster: backups, node directories and status lists.
+"""Prepares a successor for a cluster that has lost its quorum for good. This is the work of `acp admin recover`.
 
-No source is trusted. Each is verified against the old genesis file, and then against the epoch proofs of the others,
-so one source that knows of a membership change exposes a history that retired keys have signed.
+Without a quorum, the old cluster cannot even vote to replace its voters, so the operators found a new one. It must
+still stop the agents that the old cluster had stopped. `prepare_recovery` therefore reads the *sources* that are left:
+backups, node directories, and the sidecars' copies of the status list. It writes the holds and approvers of the
+newest source to a recovery file for the new cluster, and exports the longest audit log.
+
+No source is trusted. Each is verified against the old genesis file, and then against the membership changes that the
+others prove, so one source that knows of a change exposes a history that retired keys have signed.
 """
 
 from __future__ import annotations

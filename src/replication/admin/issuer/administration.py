@@ -1,4 +1,12 @@
-"""The operations behind `acp admin issuer`. They work on the issuer's directory, whether or not the service runs."""
+"""The operations behind `acp admin issuer`. They work on the issuer's directory, whether or not the service runs.
+
+The issuer gives hosts their TLS certificates, but must not hold the key of the root certificate authority (CA). Setting
+it up therefore takes two steps: `delegate` uses the root CA to sign an intermediate CA, and `create` or `rotate` stores
+that intermediate in the issuer's directory.
+
+The other functions manage the names under which hosts may join. `draft_token` and `register_token` create the join
+token for one host, `register_workload` admits the pods of a Kubernetes service account, and `remove` ends a name.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,14 @@
 """The issuer's decisions: which host may join, and which host may renew its TLS certificate.
 
-Every check of a join precedes the binding of its token, so a refused host can correct its request and use the same
-token. A stranger's request costs one lookup and a few signature checks, and never takes the registry's write lock.
+`service` passes each request to an `Issuer` in two steps. `check_application` or `check_renewal` authenticates it, and
+`join` or `renew` then acts on it. A stranger's request ends in the first step, so it costs one lookup and a few
+signature checks, and never takes the registry's write lock.
+
+A join token works for one host: its first use *binds* it to that host's key, and makes the host the *holder* of the
+token's name. Every check precedes the binding, so a refused host can correct its request and use the same token.
+
+A TLS certificate does not make a node a voter. For a new voter or executor, the issuer also makes a proposal, which
+the voters decide. If the host replaces a member, that *predecessor* can still renew its certificate until they approve.
 """
 
 from __future__ import annotations
@@ -174,7 +181,7 @@ class Issuer:
                 grant = replace(grant, is_used=True, readmitted_key="", may_replace=grant.may_replace or grant.is_used)
             if request.role in SIGNING_ROLES:
                 self._check_member(registry, genesis, request, grant)
-            holder = record if is_repeat else self._succeed(record, grant, genesis)
+            holder = record if is_repeat else self._next_holder(record, grant, genesis)
             bound = replace(holder, request=request)
             if bound != record:
                 registry.put(bound)
@@ -182,7 +189,7 @@ class Issuer:
             _log.info("%s %s used its token with the key %s", request.role.value, request.name, holder_key(request))
         return bound
 
-    def _succeed(self, record: NameRecord, grant: TokenRecord, genesis: Genesis | None) -> NameRecord:
+    def _next_holder(self, record: NameRecord, grant: TokenRecord, genesis: Genesis | None) -> NameRecord:
         """Return the record of a name's next holder.
 
         If the previous holder is a member, it can still renew its TLS certificate until the voters replace it.
@@ -321,9 +328,10 @@ def _look_up(registry: Registry, token: Token) -> tuple[NameRecord, TokenRecord]
         raise TokenModifiedError("The token was edited after the issuer created it. Use the original token.")
     if not grant.is_used and time.time() * 1000 > grant.expires_ms:
         expired = dt.datetime.fromtimestamp(grant.expires_ms // 1000, dt.UTC)
+        option = " --replace" if grant.may_replace else ""
         raise TokenExpiredError(
             f"The token for {record.name} expired on {expired:%Y-%m-%d %H:%M:%S} UTC. For a new token, run on the "
-            f"issuer's host: {token_command(record.role, record.name, grant.agents)}{' --replace' * grant.may_replace}"
+            f"issuer's host: {token_command(record.role, record.name, grant.agents)}{option}"
         )
     return record, grant
 

@@ -1,8 +1,8 @@
-"""The layout of an issuer's directory.
+"""The files in an issuer's directory, which the running service and the `acp admin issuer` commands share.
 
 | Path | Contents |
 |---|---|
-| service.json | The issuer's address, the lifetime of its certificates, and the cluster's charter |
+| service.json | The issuer's address, the lifetime of its certificates, and the cluster's founders and voting rules |
 | registry.db | The names, keys and token digests (see `registry`) |
 | ca/ca.crt | The trusted root CA certificates |
 | ca/intermediate.pem | The intermediate CA's key and certificate (mode 0600) |
@@ -117,7 +117,7 @@ class IssuerDirectory:
         if expires - now > EXPIRY_WARNING:
             return ""
         is_root_due = max(ca.not_valid_after_utc for ca in pki.load_ca_bundle(self.roots())) - now <= EXPIRY_WARNING
-        root_advice = " The root CA expires too, so rotate it first with acp admin certs rotate." * is_root_due
+        root_advice = " The root CA expires too, so rotate it first with acp admin certs rotate." if is_root_due else ""
         return (
             f"The issuer's intermediate CA {'expires' if expires > now else 'expired'} on {expires:%Y-%m-%d %H:%M} "
             "UTC. No TLS certificate that it signs is valid after that time."

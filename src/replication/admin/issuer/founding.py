@@ -1,4 +1,9 @@
-"""Builds the genesis file of a new cluster from its charter and its founders' join requests."""
+"""Builds the genesis file of a cluster that is founded through an issuer.
+
+The operator fixes the names of the first voters and executors, the *founders*, in a `Charter`. The genesis file also
+needs their public keys, which each founder generates on its own host and sends when it joins. The issuer therefore
+calls `complete` after every join, and that call writes the file once the last founder has arrived.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The host's side of a join: generating keys, applying to the issuer, and verifying and installing its response.
+"""The host's side of `acp join`: generating keys, applying to the issuer, and verifying and installing its response.
+
+`join` repeats `_attempt` for as long as the host has to wait, for example until the other first voters, the *founders*,
+have joined too. A directory is *enrolled* if it has a TLS certificate, as one from `acp init` does. It has *joined* if
+it also knows the issuer, which then renews that certificate. An enrolled directory joins with the keys that it has.
 
 The host trusts the token and its own keys, and checks everything that the issuer sends against them. The policy, the
 settings and the pins never come from the issuer, and the trusted CAs are those that the token names.
@@ -149,14 +153,14 @@ async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResul
     """
     if (options.directory / ISSUER_FILE).exists() and not options.rejoins:
         return _configure_joined(options)
-    reported = {""}
+    reported = {""}  # An empty reason means "try again at once", and is never shown.
     while True:
         try:
             outcome = await _attempt(options, report)
         except ReplicationError as error:
             # A founder that is already waiting for the other founders keeps waiting while the issuer restarts.
             is_waiting = options.waits or len(reported) > 1
-            if not (is_waiting and _can_pass(error, options)):
+            if not (is_waiting and _is_temporary(error, options)):
                 raise
             outcome = f"Waiting: {error}"
         if isinstance(outcome, JoinResult):
@@ -167,7 +171,7 @@ async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResul
         await asyncio.sleep(POLL_SECONDS if outcome else POLL_SECONDS / 10)
 
 
-def _can_pass(error: ReplicationError, options: JoinOptions) -> bool:
+def _is_temporary(error: ReplicationError, options: JoinOptions) -> bool:
     """Return whether an error can go away while the command keeps running."""
     if isinstance(error, TokenMalformedError | TokenExpiredError | TokenUnknownError):
         return options.waits and options.token_file is not None
@@ -196,10 +200,11 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
     if enrolled is None:
         _record_binding(options.directory, token)
     if not isinstance(response, Admission):
-        return response.message and f"{shorten(response.message)}. This host joins as {token.name}."
+        return f"{shorten(response.message)}. This host joins as {token.name}." if response.message else ""
     with locked_directory(options.directory):
         known = _saved_genesis(options.directory)
         epochs = _verify(options, token, request, response, known)
+        # `_await_confirmation` explains why the issuer's word is not always enough.
         is_identified = bool(token.cluster or options.cluster_id or known)
         is_trusted = is_identified or options.trusts_issuer or not _displaces(epochs.genesis, request)
         if is_trusted:

@@ -1,5 +1,8 @@
 """The issuer's decisions about Kubernetes pods, which authenticate with service account tokens.
 
+A host's join token works once, which does not suit pods that come and go. The operator therefore admits a *workload*:
+all pods of one service account. `service` calls `Workloads.authenticate` and then `certify` for each pod's request.
+
 All pods of a workload share one name. The issuer stores nothing about a pod, not even its key, so a renewal needs a
 valid service account token just as a join does. Either yields only a short-lived certificate with the enforcer role.
 """

@@ -1,4 +1,12 @@
-"""The policy files that a local cluster gets without asking: a default file, and the shipped files of `acp dev`."""
+"""The policy files that a local cluster gets without asking.
+
+When `acp up` or `acp dev` creates a cluster without --policy, it writes a default file that the user can then edit.
+`acp up` writes `ENFORCING_FILE`, which sends calls to review until their tools are labeled. `acp dev` writes
+`SHADOW_FILE`, which stops no call.
+
+A cluster of `acp dev` also runs the *shipped files*, which are sample policies that come with the package.
+`with_shipped_files` adds them for the agents that the user's own files do not name.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Selects the voters whose policies `acp eval` evaluates: those of a directory, or those that --policy describes."""
+"""Selects the voters whose policies `acp eval` evaluates: those of a directory, or those that --policy describes.
+
+An evaluation runs the policies without a cluster. It only needs each voter's policy settings and time limit, which this
+module reads from a node's config.toml, or builds from the option with the defaults of a new node.
+"""
 
 from __future__ import annotations
 

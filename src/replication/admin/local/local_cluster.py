@@ -1,4 +1,7 @@
-"""Starting, finding and stopping the processes of a cluster on this host.
+"""Starts, finds and stops the processes of a cluster on this host, for `acp up`, `acp dev` and `acp down`.
+
+Each process has a directory with its PID file and its log. For a node, that is the node directory. The cluster's
+sidecar uses the directory `gate` in the same way, so the functions that take a `node_dir` also find and stop it.
 
 The kernel reuses PIDs, so a PID file alone does not identify a node. A process is signaled only if its command line in
 /proc contains the node directory.

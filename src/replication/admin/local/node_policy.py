@@ -1,8 +1,13 @@
 """Installs a policy on the nodes of a local cluster, and makes the running nodes load it.
 
-The user edits one source: the file or directory given to --policy, or the default file in the cluster directory. Each
-node runs its own copy, which is restored if the node rejects the new policy. Modules that do not lie beside the source
-are not copied, so a node cannot restart while they fail to load, though it keeps running the last policy it accepted.
+The user edits one *source*: the file or directory given to --policy, or the default file in the cluster directory. Each
+node runs its own *copy* of the source, so that a broken edit cannot keep the node from restarting.
+
+`acp policy reload`, `acp up` and `acp dev` call `apply_cluster_policy`. It first makes a `_Plan` for each node, which
+changes no copy, and then installs the plans. A node that rejects the new policy gets its previous copy back.
+
+Python modules that do not lie beside the source are not copied. While such a module fails to load, a node keeps running
+the last policy that it accepted, but cannot restart.
 """
 
 from __future__ import annotations
@@ -119,10 +124,12 @@ class _Plan:
 
     @property
     def content(self) -> tuple[PolicySettings, frozenset[tuple[str, bytes]]]:
+        """A key that is equal for the plans that install the same policy."""
         return self.settings, frozenset(self.files.items())
 
     @property
     def was_installed(self) -> bool:
+        """Whether the last installation wrote the same files, even if the copy has been edited since."""
         return read_record(self.node_dir).installed == digests(self.files)
 
     @property
@@ -136,6 +143,7 @@ class _Plan:
 
     @property
     def overwrites_edit(self) -> bool:
+        """Whether the copy has a file whose content comes neither from the last installation nor from this one."""
         present = {} if self.source is None else read_copy(self.copy)
         known = {*read_record(self.node_dir).installed.items(), *digests(self.files).items()}
         return not known.issuperset(digests(present).items())
@@ -376,6 +384,7 @@ def _remove_unused_shadow_file(directory: Path) -> None:
 
 
 def _apply(plans: Sequence[_Plan], client: Client | None) -> list[NodeReload]:
+    """Reload the running nodes first, and then install the policy on the others if it has proved to be valid."""
     results = map_in_threads(lambda plan: _install_and_reload(plan, client), plans)
     # The result of loading each distinct policy. One node that runs the policy proves it valid.
     errors = {

@@ -1,6 +1,6 @@
-"""Reading voting rules from a TOML file.
+"""Reads the voting rules that an operator passes with --rules, or the recovery file of a successor cluster.
 
-The file has the keys of `ClusterRules`, all of which are optional:
+A rules file is in TOML, and has the keys of `ClusterRules`, all of which are optional:
 
     quorum_fraction = "1/2"
     supermajority_threshold = "3/4"

@@ -1,4 +1,9 @@
-"""The asyncio client, with one typed method for each RPC."""
+"""The asyncio client, with one typed method for each RPC. `sync_client` offers the same methods to blocking code.
+
+Most methods only build a request and pass it to `_call`, which validates it and leaves the choice of a node and the
+retries to `transport`. The longer methods exist because a node may be faulty: `propose` compares the response with the
+request, `certificate` verifies a quorum's signatures, and `call_confirmed` waits until f + 1 voters agree.
+"""
 
 from __future__ import annotations
 
@@ -361,6 +366,7 @@ class AsyncClient:
             # Choose `seen` once, so that every attempt at every node sends the same request.
             started_at = time.monotonic()
             holds = await self.holds(target, timeout_seconds=seconds, node=node)
+            # The proposal gets the rest of the time limit, but at least 0.1 s of it.
             seconds = max(round(seconds - (time.monotonic() - started_at), 1), min(seconds, 0.1))
             newest = max((parse_proposal_id(hold.proposal_id) for hold in holds if hold.target == target), default=0)
             # An earlier call may have committed the caller's request ID with another `seen`, so send only a default.

@@ -1,4 +1,9 @@
-"""The TLS credentials of a client, which follow their files for as long as the client runs."""
+"""The TLS credentials of a client, which follow their files for as long as the client runs.
+
+A service such as the sidecar runs for longer than its TLS certificate is valid. The client's transport therefore gets
+its credentials from `CredentialFiles.current`, which notices when a renewal has replaced the files. New files are used
+only if they are valid and have the same identity, so a bad copy does not cut off a working client.
+"""
 
 from __future__ import annotations
 

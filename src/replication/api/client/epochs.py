@@ -1,5 +1,9 @@
 """The epochs that a client has verified, from which it takes the voters' names, addresses and keys.
 
+An epoch is a period in which the voters do not change. The genesis file lists only the first voters, and each later
+epoch comes with a proof that the voters before it have signed, so a client can follow the changes without trusting any
+one node.
+
 A client follows the membership in three steps:
 
 1. A node ends each call with the revision of its epoch (`replication.api.channels.EPOCH_REVISION_KEY`).

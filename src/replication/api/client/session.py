@@ -1,4 +1,9 @@
-"""`ClusterSession`, which gives a cluster the methods, types and errors of `ConsensusProtocol`."""
+"""`ClusterSession`, which gives a cluster the methods, types and errors of `ConsensusProtocol`.
+
+`ConsensusProtocol` is the library that counts votes within one process. A program that was written for it can move to
+a real cluster by calling `connect` instead. The session forwards each method to a blocking `Client`, and translates
+the responses and errors into those of the library.
+"""
 
 from __future__ import annotations
 
@@ -419,6 +424,7 @@ class ClusterSession(VotingSession):
         """Raise `ResponseError` if a proposal's content differs from what a node first returned for the same ID."""
         current = content(proposal)
         first = self._contents.setdefault(proposal_id, current)
+        # The evidence is the last field. A node may have erased it, which is an error only in a decision certificate.
         if first != current and proposal.evidence is None and first[:-1] == current[:-1]:
             if isinstance(proposal, CertificateReport):
                 raise ResponseError(

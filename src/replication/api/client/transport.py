@@ -1,5 +1,8 @@
 """gRPC channels to the nodes of a cluster, with failover between nodes.
 
+`AsyncClient` and the sidecar send their requests through a `Transport`. Its `EndpointList` knows which nodes to try,
+`Transport._responses` is the loop that tries them, and an `_EndpointChannel` makes one attempt at one node.
+
 A call has one overall time limit. Within that limit, the call moves on from an unavailable node to the next node, in
 rounds with exponential backoff. A call that names a node goes only to that node: a vote is cast by the node that
 receives it, so failing over would cast another voter's vote.
@@ -331,7 +334,7 @@ class Transport:
         self._refresh_task: asyncio.Task[None] | None = None
         self._closed = False
         self._retired: set[_EndpointChannel] = set()
-        """The routes with previous credentials that are not closed yet."""
+        """The channels with previous credentials that are not closed yet."""
         self._closing: set[asyncio.Task[None]] = set()
         self._credentials = Credentials(config.certificate, config.private_key, config.ca_certificate)
         self._files = followed_files(config)
@@ -568,7 +571,7 @@ class Transport:
     def _open(self, endpoint: Endpoint) -> _EndpointChannel:
         """Return the `_EndpointChannel` that holds the gRPC channel to an endpoint, creating it on first use.
 
-        The first route checks the credentials.
+        The credentials are checked before the first channel is opened.
         """
         self._require_usable()
         current = self.credentials()
@@ -696,6 +699,7 @@ def _attempt_schedule(
     for number in count() if rounds is None else range(rounds):
         tried = set[Endpoint]()
         while endpoint := next((target for target in targets() if target not in tried), None):
+            # Only the first attempt of a repeated round waits.
             yield endpoint, pause if number and not tried else 0
             tried.add(endpoint)
         if number:

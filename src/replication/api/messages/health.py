@@ -1,4 +1,9 @@
-"""What a node reports to `acp doctor` about its archives, and about the proposals that the ledger would refuse."""
+"""What a node reports to `acp doctor` about its archives, and about the proposals that the ledger would refuse.
+
+Both are problems that a node's status does not show. An archive is the file to which a node exports old blocks before
+it deletes them. A `LedgerRefusal` comes from a dry run, in which the node tests whether it could make a proposal for
+each `Operation`. The node sends both in its answer to the permit probe (`tool_calls.permits.PermitProbe`).
+"""
 
 from __future__ import annotations
 

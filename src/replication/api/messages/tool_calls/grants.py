@@ -1,4 +1,7 @@
-"""The messages that propose, revoke and list grants (`VotingService`)."""
+"""The messages that propose, revoke and list grants (`VotingService`).
+
+A grant is a remembered approval of one value, such as an email address, until a date.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The messages that send a call to review, list the limits, and probe whether permits work (`PermitService`)."""
+"""The messages that send a call to review, list the limits, and probe whether permits work (`PermitService`).
+
+A permit is a quorum's signed permission to run one tool call. A sidecar requests it on a separate stream
+(`methods.REQUEST_PERMITS_PATH`), and needs `RequestApprovalRequest` only if the call must wait for approvers or counts
+toward a limit. In these messages, `enforcer` names a sidecar, and `account` an agent that calls through it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The messages that search a voter's log of verdicts, and prove its entries (`PermitService`)."""
+"""The messages that search a voter's log of verdicts, and prove its entries (`PermitService`).
+
+A verdict is one voter's signed answer about a tool call. Ordinary calls do not enter the audit log, so each node keeps
+its own log of recent verdicts, and `acp permits` and the console combine the answers of several nodes.
+"""
 
 from __future__ import annotations
 
