@@ -285,14 +285,13 @@ class ClientService:
                     "peers. Retry in a few seconds."
                 ),
             )
-        digest = proposal.digest
         request_key = f"{requested_by} {request.request_id}"
         await self._votes.run_once(
             request.request_id,
             (request.proposal_id, request.value.value, request.reason),
             lambda: self._order(
                 lambda ticket, now: self._core.vote(
-                    ticket, digest, request.value, request.reason, now, request_key, requested_by
+                    ticket, proposal.digest, request.value, request.reason, now, request_key, requested_by
                 )
             ),
         )
@@ -829,7 +828,7 @@ def _row(store: Store, proposal_id: str) -> ProposalRow:
         )
     if row is None:
         message = f"Proposal {proposal_id} does not exist. Run `acp proposal list` to see the proposals."
-        if origin := store.genesis.document.hold_origin(parse_proposal_id(proposal_id)):
+        if origin := store.genesis.document.hold_origin(number):
             message = f"{proposal_id} is a hold from the genesis file, and has no proposal. {origin} Run `acp agents`."
         raise RequestRejectedError(Reason.UNKNOWN_PROPOSAL, message, metadata={"proposal_id": proposal_id})
     return row
@@ -908,7 +907,12 @@ class IdempotencyCache(Generic[T]):
             request = _CachedRequest(digest, len(text), asyncio.ensure_future(work()))
             requests[request_id] = request
         elif request.content != digest:
-            raise _request_id_reused(request_id)
+            raise RequestRejectedError(
+                Reason.REQUEST_ID_REUSED,
+                f"Request ID {request_id} was already used with different content. Use a new ID for each request, and "
+                "reuse an ID only to retry the same request.",
+                metadata={"request_id": request_id},
+            )
         return await asyncio.shield(request.task)
 
 
@@ -930,15 +934,3 @@ def _evict_requests(requests: dict[str, _CachedRequest[Any]]) -> None:
     finished = [request_id for request_id, request in requests.items() if request.task.done()]
     for request_id in finished[: max(0, len(finished) + 1 - quotas.MAX_CACHED_WRITES)]:
         del requests[request_id]
-
-
-def _request_id_reused(request_id: str) -> RequestRejectedError:
-    """Return the error for a request ID that was already used with different content."""
-    return RequestRejectedError(
-        Reason.REQUEST_ID_REUSED,
-        (
-            f"Request ID {request_id} was already used with different content. Use a new ID for each request, and "
-            "reuse an ID only to retry the same request."
-        ),
-        metadata={"request_id": request_id},
-    )

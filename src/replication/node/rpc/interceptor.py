@@ -200,7 +200,6 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self.eviction_requested = asyncio.Event()
         self._overdue: dict[str, tuple[float, Caller]] = {}
         """The monotonic time and the caller of each client's latest call, if its TLS certificate was overdue."""
-        self._cluster = voter_keys.cluster
         self._voter_keys = voter_keys
         self._trusted = trusted
         self._metrics = metrics
@@ -251,10 +250,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         name = caller.identity.name
         cluster = caller.identity.cluster
         trusted = self._trusted()
-        if cluster != self._cluster:
+        if cluster != self._voter_keys.cluster:
             raise CertificateForeignError(
                 f"The TLS certificate of {name} is for cluster {cluster}, but this node belongs to "
-                f"{self._cluster}. Use a certificate that was issued for this cluster."
+                f"{self._voter_keys.cluster}. Use a certificate that was issued for this cluster."
             )
         if name == LOCAL_OPERATOR:
             raise CertificateError(

@@ -36,7 +36,8 @@ class PinnedKeys:
     def current(self) -> Mapping[str, str]:
         """Return the digest of each pinned key, by name."""
         try:
-            keys = self._read()
+            keys, files = read_pinned_keys(self._node_dir.config)
+            require_protected(self._node_dir.path, *files)
         except (OperatorError, OSError, ValueError) as error:
             if str(error) != self._problem:
                 _log.warning("no key is pinned until the configuration is corrected: %s", error)
@@ -73,8 +74,3 @@ class PinnedKeys:
             ),
             metadata={"voter": self._voter, "key_digest": caller.key_digest},
         )
-
-    def _read(self) -> Mapping[str, str]:
-        keys, files = read_pinned_keys(self._node_dir.config)
-        require_protected(self._node_dir.path, *files)
-        return keys

@@ -149,7 +149,7 @@ class ActivePolicy:
             return
         files = {Path(path): text.encode() for path, text in worker.texts.items() if not is_voter_file(Path(path))}
         files |= {Path(module.path): module.source for module in worker.modules.values()}
-        yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)
+        yield from (path for path, content in files.items() if _content_of(path) != content)
         if self.settings.file:
             with suppress(OSError):
                 yield from sorted(set((self._node_dir / self.settings.file).glob(POLICY_FILES)) - files.keys())
@@ -171,23 +171,23 @@ class ActivePolicy:
         if source is not None:
             for file, content in source.contents.items():
                 copy = self._node_dir / COPY_DIRECTORY / source.name_of(file)
-                if _content_of(copy, MAX_SOURCE_BYTES) == content:
+                if _content_of(copy) == content:
                     error = error.replace(str(copy), str(file))
         return error
 
     def _describe(self, shared_digest: str) -> PolicyInfo:
         voter = self.policy_set and self.policy_set.voter
         digest = self._digest(voter) if voter else shared_digest
-        info = PolicyInfo(
-            self.settings.kind, digest=digest, shared_digest=shared_digest, voter=voter.entry if voter else ""
-        )
         workers = filter(None, (self.proposal_worker, *self.permit_workers))
         checks = next((worker.checks for worker in workers if worker.checks), ())
         files = self.policy_set.files if self.policy_set else ()
         enforced = (limit for file in files if not file.content.is_shadow for limit in compile_limits(file))
         limits = tuple(digest_of((item.id, str(item.max), item.settings.exceeded))[:16] for item in enforced)
-        return structs.replace(
-            info,
+        return PolicyInfo(
+            self.settings.kind,
+            digest=digest,
+            shared_digest=shared_digest,
+            voter=voter.entry if voter else "",
             checks=checks,
             shadow_agents=tuple(sorted(self._agents_where(lambda file: file.is_shadow))),
             limits=limits,
@@ -214,8 +214,8 @@ def _read_source(path: Path | None) -> SourceFiles | None:
     return None
 
 
-def _content_of(path: Path, limit: int) -> bytes | None:
+def _content_of(path: Path) -> bytes | None:
     with suppress(OperatorError, OSError):
         if path.is_file():  # Reading a named pipe would block the node.
-            return read_file(path, limit)
+            return read_file(path, MAX_SOURCE_BYTES)
     return None

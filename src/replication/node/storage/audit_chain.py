@@ -146,8 +146,7 @@ class StoredChain:
         if not rows:
             self.require_block(height)
             raise StoreDamagedError(f"block {height} is missing from {self._database.path}")
-        raw, certificate = rows[0]
-        return raw, certificate
+        return rows[0]
 
     def blocks(self, from_height: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
         """Return consecutive committed blocks and their commit certificates as canonical JSON.

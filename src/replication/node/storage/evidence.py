@@ -15,7 +15,7 @@ rebalancing. After a checkpoint, the remaining evidence is appended again, and t
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Raw
 
@@ -54,7 +54,7 @@ class Disclosures:
 
     def __init__(self, database: Database, granted: Callable[[], Container[int]]) -> None:
         self._connection = database.connection
-        self._guarded = database.guarded
+        self._database = database
         self._granted = granted
         # The first parameter of each query is the cutoff. A permit needs the evidence of a call after its approval.
         kept = f"approved_ms >= ?1 OR {NEEDS_EVIDENCE}"
@@ -79,7 +79,7 @@ class Disclosures:
             f"SELECT number, height, time_ms < ?1 AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
             "WHERE slot IS NULL AND height > ?2 ORDER BY height LIMIT 1"
         )
-        for number, height, is_expired in self._query(query, cutoff_ms, above):
+        for number, height, is_expired in self._database.query(query, cutoff_ms, above):
             return height, bool(is_expired) and number not in self._granted()
         return None
 
@@ -88,7 +88,9 @@ class Disclosures:
 
         Attachments are matched by digest, so the block may come from an untrusted source.
         """
-        missing = self._query("SELECT number, digest FROM evidence WHERE slot IS NULL AND height = ?", block.height)
+        missing = self._database.query(
+            "SELECT number, digest FROM evidence WHERE slot IS NULL AND height = ?", block.height
+        )
         lines = _by_digest(block) if missing else {}
         return {number: lines[digest] for number, digest in missing if digest in lines}
 
@@ -106,7 +108,7 @@ class Disclosures:
             f"SELECT number, time_ms, {self._needed}, IFNULL(LENGTH(line), 0) "  # noqa: S608  # constants
             "FROM evidence LEFT JOIN disclosures USING (slot) WHERE number > ?2 ORDER BY number LIMIT ?3"
         )
-        rows = self._query(query, cutoff_ms, after, SCAN_ROWS)
+        rows = self._database.query(query, cutoff_ms, after, SCAN_ROWS)
         numbers = list[int]()
         size = 0
         for number, time_ms, is_needed, length in rows:
@@ -140,7 +142,7 @@ class Disclosures:
 
         `line` must come from `missing_in`.
         """
-        if self._query("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
+        if self._database.query("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
             self._connection.execute(
                 "UPDATE evidence SET slot = ? WHERE number = ?", (self._append({number: line})[number], number)
             )
@@ -180,14 +182,9 @@ class Disclosures:
             "SELECT number, digest, line FROM evidence LEFT JOIN disclosures USING (slot) "  # noqa: S608  # constants
             f"WHERE {column} = ? AND slot IS NOT NULL ORDER BY number"
         )
-        lines: list[bytes] = self._guarded(
+        return self._database.guarded(
             lambda: [_checked(*row) for row in self._connection.execute(query, (value,)).fetchall()]
         )
-        return lines
-
-    def _query(self, query: str, *values: int) -> list[tuple[Any, ...]]:
-        rows: list[tuple[Any, ...]] = self._guarded(lambda: self._connection.execute(query, values).fetchall())
-        return rows
 
 
 def _checked(number: int, digest: str, line: bytes) -> bytes:

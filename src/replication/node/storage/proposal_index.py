@@ -12,11 +12,12 @@ from typing import Any, Final, cast
 
 from msgspec import structs
 
+from replication._util.bounded import remember
 from replication._util.codec import decode
 from replication.consensus.approval import GOVERNANCE
 from replication.node.errors import StoreDamagedError
 from replication.node.storage.audit_chain import StoredChain
-from replication.node.storage.database import Database, T
+from replication.node.storage.database import Database
 from replication.protocol.ledger.state import FinishedProposal, OpenProposal, State
 from replication.protocol.schema.audit_chain import Entry
 from replication.protocol.schema.ballots import InclusionProof
@@ -82,7 +83,8 @@ class ProposalIndex:
         """Add the most recent block of `state` to the index tables."""
         changed = dict(state.block.results)
         for digest, finished in changed.items():
-            self._cache(self._recent, digest, finished)
+            self._recent.pop(digest, None)  # A proposal that gets a receipt becomes the newest item again.
+            remember(self._recent, digest, finished, self.cache_items)
             self._unfinished.pop(digest, None)
             self._requests.pop(finished.request_id, None)
         # Most proposals are decided in the same block, so their row is written only once.
@@ -119,9 +121,10 @@ class ProposalIndex:
             return self._recent.get(digest)
         finished = self.finished_at(digest, self._state().size)
         if finished is None:
-            self._cache(self._unfinished, digest, None)
-            return None
-        return self._cache(self._recent, digest, finished)
+            remember(self._unfinished, digest, None, self.cache_items)
+        else:
+            remember(self._recent, digest, finished, self.cache_items)
+        return finished
 
     def requested(self, request_id: str) -> list[str]:
         """Return the digests of the finished proposals that have the given request ID."""
@@ -130,7 +133,9 @@ class ProposalIndex:
         rows = self._database.query(
             "SELECT digest FROM proposals WHERE request_id = ? AND tally IS NOT NULL", request_id
         )
-        return self._cache(self._requests, request_id, [digest for (digest,) in rows])
+        digests = [digest for (digest,) in rows]
+        remember(self._requests, request_id, digests, self.cache_items)
+        return digests
 
     def approved_claim(self, key: str) -> FinishedProposal | None:
         """Return the most recently approved call whose claim has the given key, or None.
@@ -175,14 +180,6 @@ class ProposalIndex:
         return FinishedProposal.from_tally(
             cast("Proposal", proof.item), proof.signed.record.root, row.entry, entry, tally
         )
-
-    def _cache(self, cache: OrderedDict[str, T], key: str, value: T) -> T:
-        """Add a value to a bounded cache, evicting the oldest item if necessary, and return the value."""
-        cache[key] = value
-        cache.move_to_end(key)
-        if len(cache) > self.cache_items:
-            cache.popitem(last=False)
-        return value
 
     # Queries for clients.
 

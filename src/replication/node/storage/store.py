@@ -153,10 +153,7 @@ class Store:
         self.state = execution.state
         crosses_entry_limit = execution.size // SNAPSHOT_ENTRIES > execution.base.size // SNAPSHOT_ENTRIES
         if crosses_entry_limit or block.height % SNAPSHOT_BLOCKS == 0:
-            self.hard_state.write({"snapshot": encode(self._snapshot())})
-
-    def _snapshot(self) -> Snapshot:
-        return snapshot_of(self.state, self.counts)
+            self.hard_state.write({"snapshot": encode(snapshot_of(self.state, self.counts))})
 
     # Opening and closing.
 
@@ -308,7 +305,7 @@ class Store:
         Call this method inside `maintenance`, after all lines of the checkpoint's state are stored.
         """
         self.chain.base = base
-        self.hard_state.write({"base": encode(base), "snapshot": encode(self._snapshot())})
+        self.hard_state.write({"base": encode(base), "snapshot": encode(snapshot_of(self.state, self.counts))})
 
     def start_at(self, base: Base) -> None:
         """Make the stored state of a checkpoint the current state of a new store, during `maintenance`."""

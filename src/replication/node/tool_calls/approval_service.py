@@ -116,21 +116,18 @@ class ApprovalService:
         return await self._look_up(permit) or status
 
     async def _long_poll(self, proposal: Proposal, wait_ms: int) -> None:
+        """Wait up to `wait_ms` for a proposal to end, unless too many RPCs are waiting already."""
         polls = self._long_polls
         enforcer = proposal.requested_by
-        if polls[enforcer] < MAX_LONG_POLLS_PER_ENFORCER and polls.total() < MAX_LONG_POLLS:
-            polls[enforcer] += 1
-            try:
-                await self._await_end(proposal, wait_ms)
-            finally:
-                polls -= Counter([enforcer])  # This operator also removes a count of 0.
-
-    async def _await_end(self, proposal: Proposal, wait_ms: float) -> None:
-        if wait_ms <= 0:
+        if wait_ms <= 0 or polls[enforcer] >= MAX_LONG_POLLS_PER_ENFORCER or polls.total() >= MAX_LONG_POLLS:
             return
         digest = proposal.digest
         ask = partial(self._driver.ask, lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False)
-        await asyncio.wait([share(self._endings, digest, ask)], timeout=wait_ms / 1000)
+        polls[enforcer] += 1
+        try:
+            await asyncio.wait([share(self._endings, digest, ask)], timeout=wait_ms / 1000)
+        finally:
+            polls -= Counter([enforcer])  # This operator also removes a count of 0.
 
     async def withdraw_approval(self, rpc_request: WithdrawApprovalRequest, caller: Caller) -> ApprovalStatus:
         """Withdraw a tool call unless it has already ended, and return its status.

@@ -14,7 +14,7 @@ from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder, sam
 
 from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
-from replication.node.storage.snapshots import Snapshot
+from replication.node.storage.snapshots import Snapshot, snapshot_of
 from replication.node.storage.store import Store
 from replication.protocol.ledger.state import BlockContext, FieldKind, State, declared_fields
 from replication.protocol.schema.epochs import Remove
@@ -91,7 +91,7 @@ def test_removing_a_voter_deletes_its_entries_from_ledger_state(name: str) -> No
 
 def test_snapshot_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None:
     store = sample_ledger().store
-    saved = decode(encode(store._snapshot()), Snapshot).state
+    saved = decode(encode(snapshot_of(store.state, store.counts)), Snapshot).state
     for name in names_of(FieldKind.VALUE, FieldKind.PER_VOTER):
         assert getattr(saved, name) == getattr(store.state, name), name
 

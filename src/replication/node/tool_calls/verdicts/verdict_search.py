@@ -195,7 +195,9 @@ class _IndexSearch:
         verdicts = list[StoredVerdict]()
         row = low if query.is_forward else high
         while (start := self._seek(row)) is not None and low <= start <= high:
-            first, last = self._chunk_range(start)
+            # The rows of a chunk are not ordered by verdict, so the search reads the whole chunk.
+            chunk = "SELECT chunk, last FROM verdicts WHERE first = ?"
+            first, last = self._connection.execute(chunk, (start,)).fetchone()
             verdicts += self._matches(first, last)
             if len(verdicts) >= query.limit:
                 del verdicts[query.limit :]
@@ -260,11 +262,6 @@ class _IndexSearch:
             if agreeing == len(self._groups) or self._steps >= MAX_SEARCH_STEPS:
                 return row
         return None
-
-    def _chunk_range(self, row: int) -> tuple[int, int]:
-        """Return the first and the last verdict number of a row's chunk, in which rows are not ordered by verdict."""
-        first, last = self._connection.execute("SELECT chunk, last FROM verdicts WHERE first = ?", (row,)).fetchone()
-        return first, last
 
     def _matches(self, first: int, last: int) -> list[StoredVerdict]:
         """Return the matching verdicts of one chunk, in the order of the search."""
