@@ -1,7 +1,11 @@
 """Finds out what a voter could not propose now, by passing test proposals through the ledger's admission checks.
 
-Nothing is signed or committed. Each `Operation` is tried for a party that has used no quota yet, and for the parties
-and targets that have used the most. This module knows no cause of a refusal, so it also covers new admission rules.
+The ledger refuses a proposal when a quota is full, and an operator should learn of that before a quarantine is needed.
+`acp doctor` therefore asks each node for its `refusals`. Nothing is signed or committed.
+
+Each `Operation` is tried for a party that has used no quota yet, and for the parties and targets that have used the
+most. This module knows no cause of a refusal, so it also covers new admission rules. `protocol.ledger.quotas` explains
+the terms *payer*, *share* and *reserve*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The queue of incoming peer messages, which shares the node's processing time fairly among the senders."""
+"""The queue of incoming peer messages, which shares the node's processing time fairly among the senders.
+
+A node processes all messages in one task, so a faulty voter that sent many or expensive messages could keep it from
+hearing the others. The driver therefore measures the time that each message takes, and `Inbox` uses those times to
+choose the next sender, and to pause a sender that takes too much.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +110,7 @@ class Inbox:
         cost_ms *= INVALID_COST_FACTOR if is_invalid else 1
         lane = lane_of(sender, raw)
         self._waiting.charge(lane, cost_ms)
+        # The time by which a batch is too expensive pauses only its lane, so the sender's other messages get through.
         excess_ms = 0 if lane == sender else max(0, cost_ms - FREE_BATCH_MS)
         for name, charged_ms in {lane: BATCH_COST_FACTOR * excess_ms, sender: cost_ms - excess_ms}.items():
             self._paused_until_ms[name] = now_ms + 1000 * self._limiter.reserve(name, now_ms / 1000, charged_ms)

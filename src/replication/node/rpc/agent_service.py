@@ -1,6 +1,8 @@
-"""The handlers for the calls that list agents and their holds.
+"""The handlers for the calls that list agents and their holds: quarantines, terminations and restrictions.
 
-The responses about holds depend only on the audit log, so that a client can compare those of different voters.
+Two sources answer these calls. The holds come only from the audit log, so that a client can compare the responses of
+different voters. The agents that have merely made tool calls come from this voter's own verdict log, so that list can
+differ from voter to voter.
 """
 
 from __future__ import annotations

@@ -323,7 +323,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     def _limit_abandoned_calls(self, method: str, context: Context) -> str:
         """Apply the rate limit on abandoned calls, and return the name of the caller's account.
 
-        If the caller has exceeded the limit, this call is canceled and its connection is closed.
+        A call is abandoned if its caller cancels it before the node has answered. Every call counts as abandoned at
+        first, and is refunded when it completes. If the caller has exceeded the limit, this call is canceled and its
+        connection is closed.
         """
         try:
             caller = self._identify(method, context)
@@ -358,7 +360,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         CALLER.set(self._accounts.setdefault(account.name, account))
         self.check_certificate_of(caller)
         self._overdue.pop(caller.identity.uri, None)
-        # Nodes report their own.
+        # A node reports its own TLS certificate in its status, so only clients are tracked here.
         is_overdue = time.time() > caller.overdue_at and caller.identity.role is not Role.NODE
         if is_overdue and len(self._overdue) < MAX_FLEET_CONNECTIONS:
             self._overdue[caller.identity.uri] = time.monotonic(), caller
@@ -524,7 +526,8 @@ def _require_role(caller: Caller, method: str) -> None:
     """Raise ROLE_NOT_ALLOWED unless the caller's role, or the local socket, allows a method."""
     identity = caller.identity
     allowed = ACCESS.get(method, frozenset())
-    if method in LOCAL_METHODS if caller.is_local else identity.role in allowed:
+    is_allowed = method in LOCAL_METHODS if caller.is_local else identity.role in allowed
+    if is_allowed:
         return
     name = method.rpartition("/")[2]
     allowed_roles = " or ".join(sorted(role.value for role in allowed)) or "none"

@@ -1,4 +1,8 @@
-"""The listener on a node's local socket (`api.local_socket`)."""
+"""Opens the Unix socket on which a node serves the commands that its operator runs on the same host.
+
+A caller on this socket needs no TLS certificate and may cast the node's vote, so the file permissions that this module
+sets are all that keeps other users out. `api.local_socket` has the client's side.
+"""
 
 from __future__ import annotations
 

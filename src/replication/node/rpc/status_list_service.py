@@ -1,7 +1,8 @@
-"""Serving of the status list to gRPC clients.
+"""Serves the status list, which has all holds, and from which a sidecar learns which agents are stopped.
 
-A request for the head can name the version that the client already has, by its SHA-256 hash. The node then responds as
-soon as there is a newer version.
+The list consists of immutable files and one small *head* file that names them (see `storage.status_list_files`). A
+quarantine should take effect without waiting for the next poll, so a request for the head can name the version that the
+client already has, by its SHA-256 hash. The node then responds as soon as there is a newer version.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Identification of a gRPC caller from its TLS certificate, or from its use of the local socket."""
+"""Identifies a gRPC caller from its TLS certificate, or from its use of the local socket.
+
+`caller_of` only reads who the caller claims to be. `rpc.interceptor` then decides whether the certificate is valid and
+whether its role may make the call, and the handlers receive the same `Caller`.
+"""
 
 from __future__ import annotations
 

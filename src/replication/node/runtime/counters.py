@@ -1,4 +1,9 @@
-"""The counters and histograms that a node updates as it runs. The `metrics` module exports them."""
+"""The counters and histograms that a node updates as it runs. The `metrics` package exports them.
+
+Most metrics are computed from the node's state during a scrape. Durations and events leave no trace in that state, so
+they are recorded here as they occur: `WorkCounts` by the driver, and `RpcMetrics` by the gRPC interceptor.
+`RpcMetrics` also writes the log line for each call.
+"""
 
 from __future__ import annotations
 

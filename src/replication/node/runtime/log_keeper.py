@@ -1,4 +1,15 @@
-"""The background work on a node's audit log: integrity checks, archives, and catching up from a checkpoint."""
+"""The background work on a node's audit log: integrity checks, archives, and catching up from a checkpoint.
+
+The audit log would grow forever, so the cluster replaces its old blocks with a *checkpoint*, a summary of the state
+after those blocks (PROTOCOL.md §19):
+
+1. The ledger marks a checkpoint as due.
+2. Each node writes the old blocks to an archive file, and computes the checkpoint (`archive_and_prune`).
+3. One voter proposes the checkpoint (`propose`), and every voter that has computed the same one approves.
+4. Each node deletes the approved blocks from its database, which is called *pruning*.
+
+A node that still needs deleted blocks downloads the checkpoint's state from a peer instead (`fetch_state`).
+"""
 
 from __future__ import annotations
 
@@ -122,14 +133,14 @@ class LogKeeper:
         return 0 if self._voter.archived is None else self._voter.archived.height
 
     async def _prune(self) -> None:
-        # A kill may have interrupted this.
+        # First finish the deletion for the current checkpoint, in case the node was killed during it.
         await self._run(checkpoints.prune(self._store, self._store.chain.base.height))
         while (proof := await self._driver.read(checkpoints.next_checkpoint)) and (approved := proof.checkpoint):
             # A quorum does not wait for a slow node. If this node cannot archive, the voters that approved have copies.
             if approved.height != self._archived_height:
                 await self._archive(approved.height)
             await self._run(checkpoints.prune(self._store, approved.height))
-            self._failure = ""  # A failure has now become a gap.
+            self._failure = ""  # The blocks are gone, so a missing archive is reported as a gap from now on.
             _log.info("deleted the archived blocks up to height %d", approved.height)
 
     async def _approve(self, height: int) -> None:
@@ -175,7 +186,8 @@ class LogKeeper:
             while has_more and len(page) < ARCHIVE_PAGE_BYTES:
                 has_more = await self._step(steps)
             await asyncio.to_thread(archives.append, bytes(page), last_ms)
-        return await asyncio.to_thread(archives.finish, base and base + 1, height, self._store.genesis)
+        # The first archive starts with the genesis block at height 0, and each later one after the previous checkpoint.
+        return await asyncio.to_thread(archives.finish, base + 1 if base else 0, height, self._store.genesis)
 
     async def _survey(self) -> None:
         store = self._store
@@ -258,6 +270,7 @@ class LogKeeper:
             pass
 
     async def _step(self, steps: Iterator[object]) -> bool:
+        """Advance a long operation by one step between the driver's writes. Return False if no step was left."""
         return (
             await self._driver.read(lambda store: store.database.guarded(lambda: next(steps, _FINISHED)))
             is not _FINISHED

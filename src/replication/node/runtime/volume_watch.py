@@ -1,4 +1,8 @@
-"""Reports a volume that is too small for the node's quotas, and limits the log file of a local cluster's node."""
+"""The background task that warns an operator of a volume that is too small, before the disk is actually full.
+
+The voting rules decide how large the audit log may become, so a vote can make a node's volume too small at any time.
+The same task limits the size of `node.log`, the log file of a local cluster's node, which is on that volume too.
+"""
 
 from __future__ import annotations
 

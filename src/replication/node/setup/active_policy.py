@@ -1,4 +1,11 @@
-"""One version of a voter's policy: its settings, its worker processes, and the files from which it was loaded."""
+"""One version of a voter's policy: its settings, its worker processes, and the files from which it was loaded.
+
+A policy can be slow or run custom code, so it runs in worker processes, and the node evaluates only ordinary tool calls
+itself (*inline*). The node creates an `ActivePolicy` at its start, and `rpc.policy_reload` creates another for each
+reload. The object remembers the files as they were loaded, so that it can report the edits that are not active yet.
+
+In a local cluster, a node runs a copy of the files that the operator edits. Those originals are called the *source*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A node's side of `api.key_proofs`: it proves its own voter key, and checks its peers' keys against the epoch."""
+"""Proves this node's voter key to its peers, and checks their proofs against the current epoch.
+
+A TLS certificate does not show that a peer is a voter, because the issuer can create one for any name. A node therefore
+also signs with its voter key: in a `Hello` when it calls a peer, and over its response when it is called.
+`api.key_proofs` defines what is signed.
+"""
 
 from __future__ import annotations
 

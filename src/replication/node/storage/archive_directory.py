@@ -1,6 +1,7 @@
 """A node's archive directory: writing and verifying an archive, and the state that `acp doctor` reports.
 
-The node calls these methods in a worker thread, because they block.
+Before a node deletes old blocks from its database, `LogKeeper` saves them here. It calls `survey` to measure the room,
+`append` for each part of the archive, and then `finish`. It does so in a worker thread, because these methods block.
 
 An archive gets its name only after it has been synced and verified, so a node can be killed at any point. The file
 consists of several gzip members. The header of the first has the time of the first block, and the headers of the others

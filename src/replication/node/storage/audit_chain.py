@@ -46,6 +46,9 @@ _ENTRY_CACHE_BYTES: Final = 4 * 1024 * 1024
 class Section(IntEnum):
     """The position in the `checkpoint` table at which each kind of line starts.
 
+    The sections are far apart, so that a line's position follows from its own number, and the lines sort in the order
+    of `protocol.verify.checkpoint`.
+
     A record is at `RECORDS` plus its proposal's number, and a kept block is at `BLOCKS` plus its height.
     """
 
@@ -216,15 +219,16 @@ class StoredChain:
         """
         if event_type not in (AuditEventType.GOVERNANCE, AuditEventType.EQUIVOCATION):
             start = max(start, self.base.size)
-        condition = "event_type = ? AND " * bool(event_type) + "sequence >= ?"
-        entries = self._read_entries(condition, *[event_type] * bool(event_type), start, limit=limit)
+        of_type, values = ("event_type = ? AND ", [event_type]) if event_type else ("", [])
+        entries = self._read_entries(f"{of_type}sequence >= ?", *values, start, limit=limit)
         return [(self.locate(entry.sequence)[0], entry) for entry in entries]
 
     def entries_before(self, end: int, limit: int, event_type: str = "") -> list[tuple[int, Entry]]:
         """Return up to `limit` audit entries below sequence number `end`, newest first, as `entries` does."""
-        condition = "event_type = ? AND " * bool(event_type) + "sequence >= ? AND sequence < ?"
+        of_type, values = ("event_type = ? AND ", [event_type]) if event_type else ("", [])
+        condition = f"{of_type}sequence >= ? AND sequence < ?"
         query = f"SELECT sequence FROM entries WHERE {condition} ORDER BY sequence DESC LIMIT ?"  # noqa: S608  # constants
-        rows = self._database.query(query, *[event_type] * bool(event_type), self.base.size, end, limit)
+        rows = self._database.query(query, *values, self.base.size, end, limit)
         return [(self.locate(sequence)[0], self.entry(sequence)) for (sequence,) in rows]
 
     def locate(self, sequence: int) -> tuple[int, int]:

@@ -1,5 +1,14 @@
 """Computes the state of a checkpoint, and replaces the archived blocks with it (PROTOCOL.md §19).
 
+`LogKeeper` calls `build` to learn which checkpoint its voter may approve, and `prune` once the voters have approved it.
+The last block that a checkpoint replaces is the store's *base*. Of the blocks up to the base, three things survive:
+
+* A snapshot of the ledger's state, and the status list.
+* A short *record* of each finished proposal that the ledger must still recognize.
+* The *kept* audit entries, which are still needed in full, such as those of open proposals and of holds in force.
+
+What survives stays charged to the audit log quotas, and the checkpoint frees the rest.
+
 A node replays its own audit log up to the checkpoint's height, so the result does not depend on when it does so. The
 functions are generators that yield after each short step, and blocks may be committed between two steps. A node that
 is killed starts the work again. `protocol.verify.checkpoint` defines the format.
@@ -168,6 +177,7 @@ class _Builder:
                 self._keep(quotas.path(voter, quotas.Part.SHARE)[0], sequence)
 
     def _is_redeemable(self, finished: FinishedProposal) -> bool:
+        """Return whether a proposal is an approved tool call whose permit the agent could still use."""
         rules = self._state.epoch.rules
         is_recent = self._state.time_ms <= finished.decided_ms + rules.approved_permit_ttl_ms + rules.max_clock_skew_ms
         is_voided = any(sequence > finished.tally for sequence, _ in self._state.repairs)

@@ -1,5 +1,9 @@
 """Finds proposals and ballots in the audit log without scanning it.
 
+The ledger's state holds only the open proposals, so that it does not grow with the log. To recognize a retry or a late
+command, the ledger asks this index for the finished ones, and clients use it to list proposals. A row has the sequence
+numbers of a proposal's audit entries, from which the rest is read.
+
 The index is derived from the audit entries, and `scrubber` checks that it still matches them.
 """
 
@@ -204,9 +208,11 @@ class ProposalIndex:
         tables, order = (
             ("status_list JOIN proposals ON number = proposal", "proposal") if due else ("proposals", "number")
         )
-        conditions = ["status = ?"] * bool(status) + ["type = 'pendingaction'"] * due + [f"{order} > ?", "NOT archived"]
-        query = f"SELECT {ROW_COLUMNS} FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"  # noqa: S608
-        return [read_row(columns) for columns in self._database.query(query, *([status] * bool(status)), after, limit)]
+        has_status, values = ("status = ? AND ", [status]) if status else ("", [])
+        is_due = "type = 'pendingaction' AND " if due else ""
+        condition = f"{has_status}{is_due}{order} > ? AND NOT archived"
+        query = f"SELECT {ROW_COLUMNS} FROM {tables} WHERE {condition} ORDER BY {order} LIMIT ?"  # noqa: S608
+        return [read_row(columns) for columns in self._database.query(query, *values, after, limit)]
 
     def open_rows(self, after: int, limit: int, *, permits: bool) -> list[ProposalRow]:
         """Return up to `limit` index rows of the open proposals numbered above `after`, in ascending order.

@@ -1,7 +1,10 @@
-"""Background verification of a node's whole database: hashes, commit certificates, indexes and evidence.
+"""Verifies a node's whole database in the background: hashes, commit certificates, indexes and evidence.
 
-The scrubber finds corruption in the data that startup does not read. It derives the expected indexes directly from the
-audit entries, so that it stays independent of `protocol.ledger.state.Effects`, which the store uses.
+To start quickly, a node reads only the newest part of its database, so damage to an old block could stay unnoticed
+until a peer or an auditor needs that block. `LogKeeper` therefore runs `scrub` again and again, in short steps.
+
+The scrubber derives the expected indexes directly from the audit entries, so that it stays independent of
+`protocol.ledger.state.Effects`, which the store uses.
 """
 
 from __future__ import annotations
@@ -68,6 +71,8 @@ def _check_approval_time(store: Store, finished: FinishedProposal) -> None:
 
 
 class _Scrubber:
+    """Replays the blocks after the base, and counts the rows that each table should have, for `finish` to compare."""
+
     def __init__(self, store: Store) -> None:
         self.height = store.chain.base.height
         self._store = store

@@ -1,4 +1,8 @@
-"""Snapshots of the replicated state, which keep the startup time of a node from growing with its history."""
+"""Snapshots of the replicated state, which keep the startup time of a node from growing with its history.
+
+The store saves a snapshot every few hundred blocks, and at startup replays only the blocks after it. A checkpoint
+contains a snapshot too, so all nodes must encode the same state as the same bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Reads the state of a checkpoint from one database, and installs it in another (PROTOCOL.md §19)."""
+"""Reads the state of a checkpoint from one database, and installs it in another (PROTOCOL.md §19).
+
+A node that is new or far behind cannot fetch blocks that its peers have archived, so it needs the checkpoint that has
+replaced them:
+
+1. A peer serves the checkpoint's state in pages, with `state_page`.
+2. An `Installer` verifies each line, because the peer may be faulty, and writes it to a new database.
+3. The node restarts, and `adopt_fetched` puts the new database in place of the old one.
+
+The restore of a backup uses the same `Installer`.
+"""
 
 from __future__ import annotations
 

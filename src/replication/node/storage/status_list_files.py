@@ -1,4 +1,10 @@
-"""Builds the files of the signed status list on demand from a node's state. See `verify.status_list` for the format."""
+"""Builds the files of the signed status list on demand from a node's state.
+
+The status list tells sidecars which agents are stopped. Its items are divided into *buckets*, each in a file that is
+named by its digest, so a client can skip the buckets that have not changed. The *head* file shows that a quorum has
+signed the list. While no blocks are committed, the voters sign an *attestation* that the last block is still the
+newest. `protocol.verify.status_list` defines the format.
+"""
 
 from __future__ import annotations
 

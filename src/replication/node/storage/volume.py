@@ -1,5 +1,9 @@
 """The division of a node's volume, and the distinction between a full volume, a failed disk and a damaged file.
 
+A node that cannot write its audit log must stop, so the audit log gets its space first, and the files that the node can
+do without get what is left. If a write fails anyway, the cause matters, because an operator should replace only a
+damaged file (`is_damage`, `reporting_full_disk`).
+
 | Use | Size |
 |---|---|
 | The audit log | The voting rule `audit_log_mib`, which is kept free from the start |

@@ -1,7 +1,11 @@
 """The RPCs with which an enforcement point submits a tool call for a decision, waits for it, and withdraws it.
 
-The ledger defines the life cycle of a pending call (PROTOCOL.md §17.9). This module adds what only the proposing node
-can enforce: fair turns for the accounts.
+Most tool calls need only the voters' verdicts. Two kinds must also enter the audit log, and come here. A call that
+needs a human's review becomes a proposal, whose life cycle the ledger defines (PROTOCOL.md §17.9). A call under a limit
+is *charged*, which adds it to a total on which all nodes agree.
+
+This module adds what only the proposing node can enforce: the calls wait in lines and take turns, so that one busy
+agent cannot delay the calls of the others.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """The permit requests that a node cannot evaluate at once.
 
-An ordinary call under a policy file does not come here. Permit requests have their own policy processes, so that a vote
-on a quarantine never waits behind the suspect agent's tool calls.
+`PermitPipeline` never waits, so it hands a request to this backlog if the request's transcript has not arrived yet, or
+if the evaluation needs a policy process. An ordinary call under a policy file normally needs neither.
+
+Permit requests have their own policy processes, so that a vote on a quarantine never waits behind the suspect agent's
+tool calls.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The RPCs that report on permits: the policy of an agent, probes, and the use of quotas and limits."""
+"""The RPCs that tell an operator whether this node could permit a tool call, and how full its quotas and limits are.
+
+A node can be reachable and still be unable to answer permit requests, for example because its policy process has died.
+`acp doctor` therefore sends a *probe*: a made-up request that takes the same path as a real one, but is never allowed.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """The streams on which enforcement points request permits: reading, responding, flow control and shutdown.
 
-`pipeline` decides the verdicts, and `permit_quotas` describes the quotas.
+Each sidecar keeps one gRPC stream open to each node, and sends the tool calls of its agents on it. This module reads
+the messages, passes them to `pipeline`, which decides the verdicts, and sends the verdicts back as they become ready.
+
+Verdicts share the event loop with the ordering protocol. The service therefore measures the CPU time that each
+enforcement point causes, and stops reading its streams while it is over a quota (see `permit_quotas`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Builds the API's descriptions of grants, and of the verdicts on a call in review, from a node's store."""
+"""Builds the API's descriptions of grants, and of the verdicts on a call in review, from a node's store.
+
+An approver who reviews a call sees why each voter objected. If the voters objected to a value, such as an unknown email
+address, the approver is also offered a *grant*, which approves that value for later calls.
+
+These functions read the database, so a handler calls them inside `Driver.read`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Proofs that the audit log contains a call's charge, or the Merkle root of a voter's verdicts."""
+"""Proves that the audit log contains an entry, to a reader that trusts no single node.
+
+A proof has the entry, its Merkle path within its block, and the quorum's signatures on that block. `approval_service`
+uses it to show that a call was charged to its limits, and `verdict_keeper` to show that a voter has committed the
+Merkle root of its verdicts.
+"""
 
 from __future__ import annotations
 

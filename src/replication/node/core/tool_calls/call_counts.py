@@ -1,9 +1,12 @@
 """A voter's bounded, durable count of the tool calls that were denied as attacks.
 
-Each call counts for the *root* of its agent: the fixed name, which the agent cannot leave by naming a sub-agent.
+`QuarantinePolicy` adds each such call here, and supports an agent's quarantine once the calls within a time window
+reach a threshold. Each call counts for the *root* of its agent: the fixed name, which the agent cannot leave by naming
+a sub-agent.
 
-The memory is divided by enforcement point and account. An account that reaches its limit forgets its own oldest calls.
-The limit is above every threshold, so a flood cannot take the account below the threshold.
+An attacker must not be able to erase a count by causing more denials, so the memory is divided by enforcement point and
+account (one root at one enforcement point). An account that reaches its limit forgets its own oldest calls. The limit
+is above every threshold, so a flood cannot take the account below the threshold.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """A voter's bounded memory of the tool calls that its policy denied.
 
 A denied call stays denied for the policy's `deny_cache_seconds`, so that an agent cannot retry until a language model
-allows the call. The memory is kept per account within each enforcement point.
+allows the call. `PermitEvaluator` also tells the policy how often an agent was denied recently.
 
-A denial applies only to its own context and conversation. A full account forgets its oldest denials and refuses
-nothing, because one agent can serve many customers.
+The memory is divided by account, which is one agent's fixed name at one enforcement point. One agent can serve many
+customers, who must not suffer for each other. A denial therefore applies only to its own context and conversation, and
+a full account forgets some of its denials instead of refusing further calls.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The values of the grants in force, which a voter needs in memory when it signs a verdict (PROTOCOL.md §17.13)."""
+"""The values of the grants in force, which a voter needs in memory when it signs a verdict (PROTOCOL.md §17.13).
+
+A grant is a remembered approval of one value, such as an email address. The ledger's state lists the grants, but each
+value is in the evidence of the grant's proposal, which is on disk. `GrantIndex` reads the value once, so that no tool
+call has to wait for the database.
+"""
 
 from __future__ import annotations
 

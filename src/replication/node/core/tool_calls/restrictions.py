@@ -1,4 +1,8 @@
-"""Finds the restrictions that one voter must apply to a permit request."""
+"""Finds the restrictions that one voter must apply to a permit request.
+
+A restriction is a hold that denies some of an agent's tools, or sends their calls to review, whatever the policy says.
+It also covers sub-agents, so the lookup checks the agent's name and the name of each parent.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """This voter's recent verdicts, from which it derives its votes on pending calls (PROTOCOL.md §17.9).
 
+A tool call that needs a review becomes a proposal, called a *pending call*. By then this voter has usually judged the
+call, and its vote should agree with that verdict. `PermitPipeline` therefore records each verdict here, and
+`LocalVoter` looks it up with `own_verdict`.
+
 The memory is a bounded cache. A proposal carries the verdicts other than denials that the enforcement point received,
 so the cache matters for denials, for late verdicts, and for verdicts that a faulty proposer left out.
 """

@@ -1,4 +1,6 @@
-"""Saves tool calls and their transcripts in the format of `protocol.schema.tool_calls.recordings`.
+"""Saves tool calls and their transcripts, so that `acp eval` can try a policy on real traffic.
+
+A node records only if `permits.record` is set. `protocol.schema.tool_calls.recordings` defines the format.
 
 One thread encodes, writes and deletes, so a slow or full disk never delays a verdict. Each account has its own files,
 so that an agent that floods the node displaces only its own recordings.

@@ -1,7 +1,10 @@
 """The agents on whose calls a voter has signed verdicts: a bounded table in the database of the verdict log.
 
-The table is written in the transaction that moves verdicts into the database, so it counts each verdict exactly once.
-Each enforcement point has its own rows. When a limit is reached, the party that adds a name pays for it:
+The audit log does not see an agent that only makes ordinary calls, so this table is how an operator can list it. The
+table is written in the transaction that moves verdicts into the database, so it counts each verdict exactly once.
+
+An agent can invent any number of sub-agent names, so each enforcement point has its own rows. When a limit is reached,
+the party that adds a name pays for it:
 
 * An account that already has sub-agents replaces its own least recently seen sub-agent.
 * Otherwise, the enforcement point replaces its own least recently seen row.

@@ -1,8 +1,11 @@
 """The stored form of verdicts, and the terms by which the verdict log's inverted index finds their rows.
 
-A row holds one account's verdicts of one chunk. The index has one entry for each distinct term of a row, so a busy
-agent adds a few entries per chunk and none per verdict. A term can also match other verdicts, so a search checks each
-verdict in the rows that it finds.
+`verdict_log` writes these formats, and `verdict_search` reads them. A *term* is the hash of something that a search can
+ask for, such as a tool or an agent. Verdicts enter the database in batches, called *chunks*, and a row holds one
+account's verdicts of one chunk.
+
+The index has one entry for each distinct term of a row, so a busy agent adds a few entries per chunk and none per
+verdict. A term can also match other verdicts, so a search checks each verdict in the rows that it finds.
 
 A second index has one entry for each verdict, by `request_key`. It finds the verdicts on a request in constant time,
 whatever else the enforcement point has sent.

@@ -1,4 +1,9 @@
-"""The upkeep of a node's verdict log: committing its segments, limiting its size, and searching it."""
+"""The upkeep of a node's verdict log: committing its segments, limiting its size, and searching it.
+
+Ordinary tool calls do not enter the audit log, so each voter keeps its verdicts in a log of its own (`verdict_log`).
+That log is divided into *segments* of consecutive verdicts. The keeper closes (*seals*) the current segment at
+intervals, and commits its Merkle root to the audit log, so that the voter cannot alter those verdicts unnoticed.
+"""
 
 from __future__ import annotations
 

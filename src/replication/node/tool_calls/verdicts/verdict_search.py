@@ -1,5 +1,9 @@
 """Queries of a voter's verdict log, whose cost does not grow with the size of the log.
 
+`VerdictKeeper` runs one function for each RPC: `search` lists verdicts, `find` looks up the verdicts on given calls,
+`count` builds a histogram, and `prove` adds Merkle proofs. `verdict_log` explains segments and subtrees, and
+`verdict_index` explains chunks, rows and terms.
+
 Each function opens its own connection, so it is safe to call from any thread. A query reads one snapshot, which has
 the verdicts up to the last `VerdictLog.flush`. Every function raises `StorageError` if the file cannot be read.
 """
