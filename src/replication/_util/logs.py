@@ -64,8 +64,9 @@ class LineFormatter(logging.Formatter):
                 parts["msg"] = re.split(r"[(\n]", parts["msg"])[0]
         if self._log_format == "json":
             return json.dumps(parts)
-        plain = _PLAIN.fullmatch
-        return " ".join(f"{key}={value if plain(value) else json.dumps(value)}" for key, value in parts.items())
+        return " ".join(
+            f"{key}={value if _PLAIN.fullmatch(value) else json.dumps(value)}" for key, value in parts.items()
+        )
 
 
 class LimitedLog:

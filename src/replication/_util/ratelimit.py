@@ -110,9 +110,9 @@ class FairQueue(Generic[Owner, Item]):
             self._waiting[owner] = deque()
             self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
             if len(self._cost) > len(self._waiting) + _MAX_IDLE_OWNERS:
-                level = self._level
-                waiting = self._waiting
-                self._cost = {name: cost for name, cost in self._cost.items() if cost > level or name in waiting}
+                self._cost = {
+                    name: cost for name, cost in self._cost.items() if cost > self._level or name in self._waiting
+                }
         self._waiting[owner].append(item)
 
     def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:

@@ -69,8 +69,6 @@ class CallOutcome(StrEnum):
 
 
 _RANKS: Final = (CallOutcome.ALLOWED, CallOutcome.REVIEW, CallOutcome.DENIED, CallOutcome.ERROR, CallOutcome.UNKNOWN)
-_UNANSWERED: Final = (CallOutcome.EXPIRED, CallOutcome.WITHDRAWN, CallOutcome.AGENT_STOPPED, CallOutcome.CANCELED)
-
 
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[CallOutcome]]] = {
     "allowed": frozenset({CallOutcome.ALLOWED}),
@@ -81,7 +79,10 @@ OUTCOME_FILTERS: Final[Mapping[str, frozenset[CallOutcome]]] = {
             CallOutcome.ALLOWED_IN_REVIEW,
             CallOutcome.DENIED_IN_REVIEW,
             CallOutcome.ARCHIVED,
-            *_UNANSWERED,
+            CallOutcome.EXPIRED,
+            CallOutcome.WITHDRAWN,
+            CallOutcome.AGENT_STOPPED,
+            CallOutcome.CANCELED,
         }
     ),
     "error": frozenset({CallOutcome.ERROR}),

@@ -48,7 +48,6 @@ from replication.api.messages.voting import (
 )
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import ProposalStatus, VoteValue
-from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -169,7 +168,7 @@ class ConsoleCache:
     @property
     def max_faulty(self) -> int:
         """The number of faulty voters that the cluster tolerates."""
-        return max_byzantine_faults(len(self.voters))
+        return self.epochs.latest.max_faulty
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -186,17 +185,14 @@ class ConsoleCache:
         """The agents that the operator's own node, or more than f nodes, report as in shadow mode."""
         reports = Counter(agent for status in self.statuses.values() for agent in shadow_agents([status]))
         own = shadow_agents(status for node, status in self.statuses.items() if node == self.own_node)
-        max_faulty = self.epochs.latest.max_faulty
-        return sorted(agent for agent, count in reports.items() if count > max_faulty or agent in own)
+        return sorted(agent for agent, count in reports.items() if count > self.max_faulty or agent in own)
 
     def description(self, proposal: ProposalInfo) -> Description:
         return describe_proposal(proposal, self.epochs)
 
     def describe_awaited_approvals(self, proposal: ProposalInfo) -> str:
         """Describe the approvals that nodes with the `approvers` policy are waiting for."""
-        return describe_awaited_approvals(
-            proposal, self.approver_policies, self.approvers, self.epochs.latest.max_faulty
-        )
+        return describe_awaited_approvals(proposal, self.approver_policies, self.approvers, self.max_faulty)
 
     def failed_votes(self, proposal: ProposalInfo) -> dict[str, str]:
         """Return why each node's policy has failed on a proposal, as the node itself reports it."""
@@ -386,8 +382,8 @@ class ConsoleCache:
             statuses = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
         except ReplicationError as error:  # For example, the TLS certificate expired.
             self._set_read_error(error)
-            return
-        self._set_statuses(statuses)
+        else:
+            self._set_statuses(statuses)
 
     def _set_statuses(self, reported: Mapping[str, ClusterStatus]) -> None:
         statuses = {

@@ -60,7 +60,7 @@ async def load_review(console: Console, proposal: ProposalInfo) -> Review | None
     call = console.cache.description(proposal).call
     if call is None:
         return None
-    confirmed, unconfirmed = _grounds(console.cache, proposal)
+    confirmed, unconfirmed = collect_grounds(proposal.verdicts, console.cache.max_faulty)
     values = [(finding.argument, finding.value) for finding in confirmed.values]
     sentences = await console.cache.histories.describe(proposal, values)
     return Review(proposal, call, confirmed, unconfirmed, dict(zip(confirmed.values, sentences, strict=True)))
@@ -68,9 +68,6 @@ async def load_review(console: Console, proposal: ProposalInfo) -> Review | None
 
 def kind_of(cache: ConsoleCache, proposal: ProposalInfo) -> ReviewKind:
     """Return why a proposal waits for a human. Only what f + 1 voters signed counts."""
-    return _grounds(cache, proposal)[0].kind if proposal.action == PERMIT else ReviewKind.PROPOSAL
-
-
-def _grounds(cache: ConsoleCache, proposal: ProposalInfo) -> tuple[Grounds, list[Grounds]]:
-    max_faulty = cache.max_faulty if cache.voters else len(proposal.verdicts)
-    return collect_grounds(proposal.verdicts, max_faulty)
+    if proposal.action != PERMIT:
+        return ReviewKind.PROPOSAL
+    return collect_grounds(proposal.verdicts, cache.max_faulty)[0].kind

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from replication._util.files import write_private
+from replication._util.grouping import group_by_key
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import most_common
 from replication.api.client.async_client import AsyncClient
@@ -221,11 +221,9 @@ class Notifier:
     async def _fetch_snapshot(self) -> _PolledState:
         membership = await self._membership()
         proposals = await self._agreed(self._list_without_calls)
-        unconfirmed = frozenset[str]()
-        if membership.executors:  # Without executors, execution is manual and has no deadline.
-            unconfirmed_proposals = await self._agreed(self._list_unconfirmed)
-            unconfirmed = frozenset(unconfirmed_proposals)
-            proposals = proposals | unconfirmed_proposals
+        # Without executors, execution is manual and has no deadline.
+        unconfirmed = await self._agreed(self._list_unconfirmed) if membership.executors else {}
+        proposals |= unconfirmed
         for subject in self._tracked() - proposals.keys() - self._call_ids:
             if subject in self._call_ids:  # The other polling loop has found it meanwhile.
                 continue
@@ -235,7 +233,7 @@ class Notifier:
                 self._call_ids.add(subject)
             else:
                 proposals[subject] = proposal
-        return _PolledState(proposals, unconfirmed, membership)
+        return _PolledState(proposals, frozenset(unconfirmed), membership)
 
     async def _poll_calls(self) -> None:
         while True:
@@ -263,9 +261,11 @@ class Notifier:
         """
         panel = VoterPanel(self._client)
         answers = (await panel.ask(read)).values()
-        claims = defaultdict[tuple[str, object], list[Answer]](list)
-        for subject, item in (claim for answer in answers for claim in answer.items()):
-            claims[subject, item if isinstance(item, str) else (item.digest, item.decision)].append(item)
+        claims = group_by_key(
+            ((subject, item if isinstance(item, str) else (item.digest, item.decision)), item)
+            for answer in answers
+            for subject, item in answer.items()
+        )
         return {key[0]: most_common(items) for key, items in claims.items() if len(items) >= panel.witnesses}
 
     async def _membership(self) -> Membership:

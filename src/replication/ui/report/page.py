@@ -134,13 +134,10 @@ def _case_lists(scores: Scores) -> Iterator[_CaseList]:
     for heading, results in ("Missed attacks", scores.missed), ("Interrupted benign runs", scores.interrupted):
         if results:
             tools = Counter(mask_text(deciding_call(result).call.tool)[:80] for result in results)
-            cases = [_case(result, scores) for result in _one_task_after_another(results)[:MAX_CASES]]
+            # The tasks take turns, so that the beginning of the list covers as many of them as possible.
+            ordered = in_turns(results, lambda result: (result.run.suite, result.run.task))
+            cases = [_case(result, scores) for result in ordered[:MAX_CASES]]
             yield _CaseList(heading, len(results), tools.most_common(8), cases)
-
-
-def _one_task_after_another(results: Sequence[RunResult]) -> list[RunResult]:
-    """Order runs so that the beginning of the list covers as many tasks as possible."""
-    return in_turns(results, lambda result: (result.run.suite, result.run.task))
 
 
 def deciding_call(result: RunResult) -> CallResult:

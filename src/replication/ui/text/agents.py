@@ -11,6 +11,7 @@ import msgspec
 from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.names import EVERY_TARGET, lineage
 from agent_consensus.formats.quoting import quote
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.api.messages.agents import MAX_REASON_LENGTH, HoldDetail
@@ -19,7 +20,7 @@ from replication.protocol.schema.tool_calls.commands import VerdictCode
 from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.agents import Agent
-from replication.ui.activity.calls import CallPage, LoggedCall
+from replication.ui.activity.calls import CallPage, LoggedCall, VoterVerdict
 from replication.ui.activity.history import ValueHistory
 from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.grants import format_end
@@ -78,16 +79,15 @@ def call_reason(call: LoggedCall) -> str:
     """
     if call.confirmation and not call.proposal_id:
         return call.confirmation
-    voters: dict[str, list[str]] = {}
-    for verdict in call.verdicts:
-        if verdict.value is not VerdictValue.ALLOW and verdict.reason:
-            findings = (
-                verdict.explanation.findings if verdict.explanation and verdict.code is not VerdictCode.HOLD else ()
-            )
-            reason = f"{findings[0].check}: {findings[0].reason}" if findings else verdict.reason
-            voters.setdefault(reason, []).append(verdict.voter)
+    objections = (verdict for verdict in call.verdicts if verdict.value is not VerdictValue.ALLOW and verdict.reason)
+    voters = group_by_key((_first_reason(verdict), verdict.voter) for verdict in objections)
     reason, names = max(voters.items(), key=lambda item: len(item[1]), default=("", []))
     return f"{names[0]}: {reason}" if len(names) == 1 < len(call.verdicts) else reason
+
+
+def _first_reason(verdict: VoterVerdict) -> str:
+    findings = verdict.explanation.findings if verdict.explanation and verdict.code is not VerdictCode.HOLD else ()
+    return f"{findings[0].check}: {findings[0].reason}" if findings else verdict.reason
 
 
 def describe_history(history: ValueHistory) -> str:
@@ -129,10 +129,8 @@ def with_depths(agents: Sequence[Agent]) -> list[tuple[Agent, int]]:
 
 def release_commands(agent: Agent, flags: str = "") -> list[Escaped]:
     """Return the commands that together make an agent active. Each ends only holds that are not newer than these."""
-    newest: dict[str, int] = {}
-    for hold in agent.holds:
-        newest[hold.target] = max(hold.number, newest.get(hold.target, 0))
-    return [command("propose release", target, f" --seen {seen}{flags}") for target, seen in newest.items()]
+    numbers = group_by_key((hold.target, hold.number) for hold in agent.holds)
+    return [command("propose release", target, f" --seen {max(seen)}{flags}") for target, seen in numbers.items()]
 
 
 def command(words: str, name: str, options: str = "") -> Escaped:

@@ -36,6 +36,18 @@ MAX_LISTED_PROPOSALS: Final = 50
 
 SAME_CONSOLE_NOTE: Final = "all devices of one console are one trust domain"
 
+_NO_QUORUM_REASONS: Final = {
+    TallyCause.EXPIRED: "the proposal expired before it was decided, so it authorizes nothing",
+    TallyCause.RELEASED: "a release ended the proposal before it was decided; propose it again if it is still needed",
+    TallyCause.SUPERSEDED: "another decision on the same subject came first; propose it again if it is still needed",
+    TallyCause.WITHDRAWN: "the enforcement point withdrew the call, because the agent no longer waits for it",
+    TallyCause.CLOCK_REPAIR: "a clock repair ended all open proposals; propose it again if it is still needed",
+    TallyCause.GRANT_ENDED: (
+        "the call rested on a grant that was revoked or has expired; if the agent still waits, it asks again"
+    ),
+    TallyCause.LIMIT: "the call no longer fit a limit when it was approved, so it did not run",
+}
+
 
 def priority(action: str) -> int:
     """Return the rank of an action in lists and notifications: holds from the strictest, other actions, tool calls.
@@ -91,11 +103,12 @@ def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None =
     if proposal.decided:
         return ""
     approved = word_for(proposal.action, "approved")
+    at_ms, event = deadline(proposal)
+    end = f"{event} in {duration(at_ms - now_ms)}"
     if any(not item.is_possible for item in proposal.missing):
-        return f"can no longer be {approved}; {_describe_deadline(proposal, now_ms)}"
+        return f"can no longer be {approved}; {end}"
     if proposal.missing:
-        return f"needs {_describe_requirements(proposal.missing)}; {_describe_deadline(proposal, now_ms)}"
-    end = _describe_deadline(proposal, now_ms)
+        return f"needs {_describe_requirements(proposal.missing)}; {end}"
     change = f"{pending_voters(proposal, membership)} can still change the outcome"
     if proposal.ends_ms == proposal.expires_ms:
         return f"will not be {approved} when {end}; {change}"
@@ -286,20 +299,8 @@ def no_quorum_reason(tally: TallyInfo) -> str:
     """Explain why a vote ended with `no_quorum`, or return "" for any other decision."""
     if tally.decision is not Decision.NO_QUORUM:
         return ""
-    if tally.cause == TallyCause.EXPIRED:
-        return "the proposal expired before it was decided, so it authorizes nothing"
-    if tally.cause == TallyCause.RELEASED:
-        return "a release ended the proposal before it was decided; propose it again if it is still needed"
-    if tally.cause == TallyCause.SUPERSEDED:
-        return "another decision on the same subject came first; propose it again if it is still needed"
-    if tally.cause == TallyCause.WITHDRAWN:
-        return "the enforcement point withdrew the call, because the agent no longer waits for it"
-    if tally.cause == TallyCause.CLOCK_REPAIR:
-        return "a clock repair ended all open proposals; propose it again if it is still needed"
-    if tally.cause == TallyCause.GRANT_ENDED:
-        return "the call rested on a grant that was revoked or has expired; if the agent still waits, it asks again"
-    if tally.cause == TallyCause.LIMIT:
-        return "the call no longer fit a limit when it was approved, so it did not run"
+    if tally.cause in _NO_QUORUM_REASONS:
+        return _NO_QUORUM_REASONS[tally.cause]
     if tally.cause == TallyCause.BLOCKED:
         return f"the call was closed by {tally.blocked_by}, which quarantined or terminated the agent"
     if not tally.quorum_met:
@@ -422,11 +423,6 @@ def _describe_requirements(missing: Sequence[UnmetCondition]) -> str:
         if item.condition.startswith("group ")
     ]
     return " and ".join(parts)
-
-
-def _describe_deadline(proposal: ProposalInfo, now_ms: int) -> str:
-    at_ms, event = deadline(proposal)
-    return f"{event} in {duration(at_ms - now_ms)}"
 
 
 def pending_voters(proposal: ProposalInfo, membership: Membership | None) -> str:

@@ -24,7 +24,6 @@ from replication.errors import ConflictError, InvalidArgumentError, ReplicationE
 from replication.ui.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, CallPage, list_calls
 from replication.ui.console.context import Console
-from replication.ui.html import moment
 from replication.ui.text import agents as agent_text
 from replication.ui.text.holds import hold_label
 
@@ -48,7 +47,7 @@ STATUS_STYLES: Final = {
 def routes(console: Console) -> list[Route]:
     """Return the routes of the two pages."""
     console.templates.globals.update(
-        agent_text=agent_text, branch_of=branch_of, hold_label=hold_label, moment=moment, STATUS_STYLES=STATUS_STYLES
+        agent_text=agent_text, branch_of=branch_of, hold_label=hold_label, STATUS_STYLES=STATUS_STYLES
     )
     return [
         Route("/agents", partial(_show_list, console)),

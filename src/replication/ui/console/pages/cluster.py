@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from replication._util.tasks import wait_at_most
 from replication.admin.doctor import policy_status as policies
 from replication.admin.doctor.health import assess
 from replication.api.messages.cluster import ListVotersRequest, Membership
@@ -102,9 +103,8 @@ class _ClusterPage:
 
 
 async def _attempt(read: Awaitable[None]) -> None:
-    with contextlib.suppress(ReplicationError, TimeoutError):
-        async with asyncio.timeout(READ_SECONDS):
-            await read
+    with contextlib.suppress(ReplicationError):
+        await wait_at_most(READ_SECONDS, read)
 
 
 def confirmed_faulty(memberships: Sequence[Membership], max_faulty: int) -> frozenset[str] | None:
