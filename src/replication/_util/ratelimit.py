@@ -1,4 +1,8 @@
-"""A rate limiter and a fair queue. Neither reads a clock, so both can run in simulated time."""
+"""A rate limiter and a fair queue, with which a server keeps one caller from using up what all callers share.
+
+`RateLimiter` gives each name, such as a client or a topic of log messages, a budget that refills at a fixed rate.
+`FairQueue` decides whose work runs next. Neither reads a clock, so both can run in simulated time.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ class RateLimiter:
         self._credit = burst / per_second
         self._max_delay = max_delay_seconds
         self._due: dict[str, float] = {}
+        """The time at which each name's budget is exactly zero. A past time means credit, and a future one debt."""
 
     def reserve(self, name: str, now: float, count: float = 1) -> float:
         """Deduct `count` units from the budget of `name`, and return the seconds that the caller must wait.

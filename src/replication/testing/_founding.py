@@ -1,4 +1,7 @@
-"""The keys, the genesis file and the empty audit log of a test's cluster."""
+"""Founds the cluster of an `InProcessClient`: its keys, its genesis file and its empty audit log.
+
+Every test starts with a new client, so `found_cluster` caches its result, and each test gets a copy of the database.
+"""
 
 from __future__ import annotations
 

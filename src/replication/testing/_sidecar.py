@@ -1,4 +1,9 @@
-"""The real sidecar's routes and enforcer, connected to a client and to an `InProcessNode` by function calls."""
+"""Runs the real sidecar's routes and enforcer inside a test, between an `InProcessClient` and its `InProcessNode`.
+
+A test should get the same decisions as production, so the classes here subclass the real ones and replace only their
+I/O. The client's HTTP requests and the enforcer's RPCs become function calls, the store of pending calls is in memory,
+and the gate reads the agents' status from the node itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The thread in which the node and the sidecar of a test run."""
+"""Runs the node and the sidecar of an `InProcessClient` on an event loop in a thread of their own.
+
+They need a running loop, while the test may be synchronous or may use a loop itself. The thread also has its own clock
+offset (`_util.times.clock_offset`), so `InProcessClient.advance` leaves the time of other threads unchanged.
+"""
 
 from __future__ import annotations
 

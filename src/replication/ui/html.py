@@ -1,4 +1,9 @@
-"""HTML components that escape untrusted text, and the document template for self-contained pages."""
+"""The HTML components that the console and the reports share.
+
+Pages show text that an agent or a faulty node has chosen, so every value is escaped unless it is `Markup`. The escaping
+also makes invisible characters visible, because they could disguise what an approver reads. `templates` sets up Jinja
+in the same way, and `document` wraps a report in a page that needs no other file.
+"""
 
 from __future__ import annotations
 
@@ -177,7 +182,7 @@ def _render_value(tag: str, value: Any, depth: int) -> str:
             return f"<{tag}><ul>{''.join(_render_value('li', item, depth + 1) for item in value)}</ul></{tag}>"
     lines = (value if value and isinstance(value, str) else json.dumps(value, ensure_ascii=False)).split("\n")
     markup = "<br>".join(" ".join(map(_linkify, line.split(" "))) if "https:" in line else text(line) for line in lines)
-    return f'<{tag} class="{"theirs lines" if lines[1:] else "theirs"}">{markup}</{tag}>'
+    return f'<{tag} class="{"theirs lines" if len(lines) > 1 else "theirs"}">{markup}</{tag}>'
 
 
 def _linkify(word: str) -> Markup:

@@ -1,4 +1,8 @@
-"""The records of the decision log as events of the Open Cybersecurity Schema Framework (OCSF).
+"""Converts the records of `acp audit stream` to events of the Open Cybersecurity Schema Framework (OCSF).
+
+Security tools such as a SIEM can read OCSF without a parser of their own for this product. A tool call and its review
+become API Activity, any other decision becomes Entity Management, and a gap in the stream is an Application Error. The
+numbers in this module are those of the OCSF schema.
 
 `deploy/docs/reference/events.md` documents the mapping. Events contain no argument values, messages or evidence,
 except for governance changes, which the audit log stores permanently.

@@ -1,13 +1,17 @@
-"""The agents of a cluster, with their status, their holds and their calls.
+"""Lists the agents of a cluster with their status, for `acp agents` and the console's Agents page.
 
-A list has these sections, each in tree order (see `names.tree_key`):
+The list is assembled from two sources. The cluster's state has the agents with a *hold*, which is a quarantine,
+termination or restriction, and each voter's own records have the agents that it has seen calling. Holds come from
+responses on which f + 1 voters agree, and `seen` merges the voters' records.
+
+A list has these sections, in each of which an agent is followed by its sub-agents (see `names.tree_key`):
 
 1. The agents that are themselves terminated, then quarantined, then restricted.
 2. The other agents that the voters have seen calling. They may inherit a status from a parent or from `*`.
 3. The remaining agents with a pending hold. These come last, because a single voter can propose any name.
 
-Holds come from responses on which f + 1 voters agree. A page takes a bounded number of requests, so it may be short
-although more pages follow.
+`list_agents` reads the sections in batches, and its cursor is a section with the name after which to continue. A page
+takes a bounded number of requests, so it may be short although more pages follow.
 """
 
 from __future__ import annotations
@@ -113,7 +117,7 @@ class AgentPage(Struct, frozen=True):
 
 
 class Release(Struct, frozen=True):
-    """A possible release of an agent: its `seen` value, the holds that it ends, and the holds that remain."""
+    """A possible release of an agent, which ends the agent's own holds up to the proposal number `seen`."""
 
     seen: int
     ends: tuple[HoldDetail, ...]

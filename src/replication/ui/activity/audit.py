@@ -1,4 +1,9 @@
-"""Downloads verdicts with their Merkle proofs, and the decision certificates of reviews, for an audit of permits."""
+"""Downloads the evidence with which `acp permits` proves what the voters have reported about tool calls.
+
+A list of calls rests only on what the voters say. To make it checkable, this module asks each voter for its verdicts
+with their Merkle proofs, and fetches the decision certificate of each call that went to approvers. The result is a
+`PermitAudit`, which `protocol.verify.tool_calls.permits` can verify without a cluster.
+"""
 
 from __future__ import annotations
 

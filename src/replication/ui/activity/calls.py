@@ -197,7 +197,7 @@ async def follow_calls(
         before = state.text
         if await _fetch_from_quorum(reader, state, may_retry=is_following):
             for voter, page in reader.pages.items():
-                if 0 < state.position(voter).number < page.deleted_end != gaps.get(voter):
+                if 0 < state.position(voter).number < page.deleted_end and gaps.get(voter) != page.deleted_end:
                     gaps[voter] = page.deleted_end
                     on_gap(voter)
             for call in reader.rejected():
@@ -241,6 +241,7 @@ async def count_calls(client: AsyncClient, since_ms: int, until_ms: int, buckets
             f"Cannot count calls from {since_ms} to {until_ms} in {buckets} periods. Use an end after the start, and "
             f"1 to {MAX_PAGE_SIZE} periods."
         )
+    # All three divisions round up: `-(-a // b)` is the ceiling of a / b.
     bucket_ms = MINUTE_MS * -((since_ms - until_ms) // (buckets * MINUTE_MS))
     size = -((since_ms - until_ms) // bucket_ms)
     start_ms = max(MINUTE_MS * -(-until_ms // MINUTE_MS) - size * bucket_ms, 0)

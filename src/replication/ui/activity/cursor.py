@@ -1,4 +1,9 @@
-"""The position of a reader in the verdict logs of all voters."""
+"""Remembers how far a list or a stream of tool calls has read, so that the next page can continue from there.
+
+Each voter numbers its verdicts in its own order, so one offset is not enough: a `Cursor` has a position in every
+voter's verdict log. `reader.CallReader` advances the cursor, and *emits* a call when it hands the call to its caller.
+Between two pages, the caller keeps the cursor as text, for example in the URL of the console's Activity page.
+"""
 
 from __future__ import annotations
 

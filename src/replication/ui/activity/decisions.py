@@ -1,4 +1,4 @@
-"""The cluster's decisions, in the order of the audit log.
+"""Follows the cluster's decisions in the order of the audit log, for `acp audit stream`.
 
 A decision certificate proves what was decided, but not that no other decision came before it. The order of the
 decisions therefore comes from f + 1 matching voters, and their content from verified decision certificates.
@@ -95,7 +95,7 @@ async def follow_decisions(
                 "the only voter came back from a disk snapshot, repair it with acp node restore."
             )
         max_faulty = panel.epochs.latest.max_faulty
-        if end is None:
+        if end is None:  # Skip the f largest sizes, which faulty voters could have inflated.
             end = sorted((page.audit_size for page in pages.values()), reverse=True)[max_faulty]
         # More than f voters must report a gap. The pages of fewer are ignored, because they may omit tallies.
         archived = sorted((page.archived_size for page in pages.values()), reverse=True)[max_faulty]

@@ -1,4 +1,9 @@
-"""Whether an agent has used a value before, as advice for an approver. No policy decision depends on the answer."""
+"""Finds out whether an agent has passed a value to a tool before, so that the console can tell an approver.
+
+An account number that the agent has paid many times deserves less suspicion than a new one. The answer comes from the
+arguments in the voters' verdict logs, which may be shortened or missing, so it can also be "unknown". It is only
+advice, and no policy decision depends on it.
+"""
 
 from __future__ import annotations
 
@@ -63,12 +68,8 @@ async def value_history(
     calls = [call for call in page.calls if call.is_confirmed and call.agent == agent and call.request != request]
     is_complete = not page.next and len(page.problems) <= client.epoch_chain().latest.max_faulty
     since_ms = min((call.time_ms for call in calls), default=0)
-    return [
-        ValueHistory(
-            len(calls), is_complete, since_ms=since_ms, **Counter(filter(None, (_use(call, *item) for call in calls)))
-        )
-        for item in values
-    ]
+    counts = (Counter(filter(None, (_use(call, argument, value) for call in calls))) for argument, value in values)
+    return [ValueHistory(len(calls), is_complete, since_ms=since_ms, **by_field) for by_field in counts]
 
 
 def _use(call: LoggedCall, argument: str, value: str) -> str:

@@ -1,4 +1,9 @@
-"""The outcome of a tool call, derived from the verdicts that the voters report and from the approvers' decision."""
+"""Works out what became of a tool call, from the verdicts that the voters report and from the approvers' decision.
+
+No node records whether an ordinary call was allowed, because the sidecar counts the verdicts itself. `decide_call`
+therefore repeats that count, and returns the `LoggedCall` that the console and the commands show. If the call went to
+approvers, `confirmed_review` supplies their decision. This module also defines the filter for lists of calls.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +94,7 @@ OUTCOME_FILTERS: Final[Mapping[str, frozenset[CallOutcome]]] = {
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""
 
-_CAUSES: Final = {
+_VERDICTS_BY_FILTER: Final = {
     "allowed": (VerdictValue.ALLOW,),
     "denied": (VerdictValue.DENY, VerdictValue.REVIEW),
     "reviewed": (VerdictValue.REVIEW,),
@@ -253,7 +258,7 @@ class CallFilter:
     @property
     def values(self) -> tuple[VerdictValue, ...]:
         """The verdicts of which a matching call has at least one, or no values if any verdict can match."""
-        return tuple(sorted(OBJECTIONS)) if self.is_outvoted else _CAUSES.get(self.outcome, ())
+        return tuple(sorted(OBJECTIONS)) if self.is_outvoted else _VERDICTS_BY_FILTER.get(self.outcome, ())
 
     def covers_time(self, time_ms: int) -> bool:
         """Return whether a time is within the filter's range."""

@@ -1,4 +1,8 @@
-"""The merge of the voters' verdict logs into one sequence of tool calls, in either direction.
+"""Merges the voters' verdict logs into one sequence of tool calls, for the lists and streams of `calls`.
+
+A *list* moves from newer to older calls, and a *stream* moves forward. Both must *emit* each call once, which means to
+hand it to the caller, although every voter has logged the call and up to f voters may invent, repeat or withhold
+calls. A call is *witnessed* if f + 1 voters report it, or all available voters if there are fewer.
 
 The reader keeps a separate position in each voter's log, and moves a position past a verdict only after it has dealt
 with that verdict's call. No voter can therefore make the reader skip a call that a correct voter has logged. Times

@@ -1,7 +1,8 @@
-"""The collection of what every voter reports about a set of tool calls.
+"""Collects what every voter reports about a set of tool calls, and combines the reports on each call.
 
-A reader first scans one page of each voter's verdict log. It then asks each voter for its verdicts on the calls that
-only other voters returned, so that no call is judged by the verdicts that happened to be on the same page.
+`reader.CallReader` first scans one page of each voter's verdict log, and adds the verdicts to `CallReports`. The pages
+of different voters do not cover the same calls, so `complete` then asks each voter for its verdicts on the calls that
+only other voters returned. Otherwise a call would be judged by the verdicts that happened to be on the same page.
 """
 
 from __future__ import annotations
@@ -149,6 +150,7 @@ class CallReports:
             for voter, best in chosen.items()
         }
         times = [report.logged_ms for report in chosen.values()]
+        # With an even number of reports, the time in the request selects a median between the two middle ones.
         time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
         verdicts = {voter: (report.verdict, report.explanation) for voter, report in chosen.items()}
         epoch = self.panel.epochs.at_time(time_ms)

@@ -1,4 +1,9 @@
-"""The agents that the voters have seen calling, merged so that f faulty voters cannot invent, hide or delay one."""
+"""Reads which agents have made tool calls, for the list of agents and the console's Stop agent button.
+
+Each voter keeps its own table of the agents that it has seen, with the counts of its verdicts. The tables differ even
+between correct voters, so they are merged instead of compared. An agent is listed if more than f voters report it, and
+each number ignores the f most extreme claims, so that f faulty voters cannot invent, hide or delay an agent.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The decision log: tool calls and decisions as one resumable stream."""
+"""Combines tool calls and decisions into the *decision log*, the stream that `acp audit stream` writes as events.
+
+The two have different sources: calls come from the voters' verdict logs (`calls`), and decisions from the audit log
+(`decisions`). `DecisionLog` reads both at once, and yields each batch of records with a `StreamCursor` that has the
+position in both. A consumer that saves the cursor after it has written the batch can resume where it stopped.
+"""
 
 from __future__ import annotations
 

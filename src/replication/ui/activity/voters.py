@@ -1,4 +1,10 @@
-"""Queries that go to every voter at once, and that a dead or slow voter cannot stall."""
+"""Sends a query to every voter at once, in a way that a dead or slow voter cannot stall.
+
+A page that compares the voters' reports wants the answers of all voters, but up to f of them may never respond.
+`VoterPanel` therefore waits for all but f, and gives the others a short grace period. Beyond that, each voter has a
+budget of *patience*, which refills slowly. A voter that is late once is still heard, while one that is always late
+soon has little time left to waste.
+"""
 
 from __future__ import annotations
 

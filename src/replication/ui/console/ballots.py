@@ -1,4 +1,9 @@
-"""The rules for what a signed-in user may do with an open proposal."""
+"""Decides whether and how a signed-in user can vote on a proposal, for the Inbox and the proposal's page.
+
+`ballot_for` returns everything that the vote buttons need, or the reason why they are disabled. The same result is
+checked again when the form is submitted. A user reads only one call before allowing several together, so this module
+also defines when calls are identical.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The console's cache of the cluster state and of the votes submitted through the console.
+"""Keeps the cluster state that all console pages share, and tracks the votes submitted through the console.
+
+Pages update live, and would overload the nodes if each browser asked for everything itself. Three background loops
+therefore serve them all: one watches the audit log, one then reads the proposals again, and one *surveys* the nodes,
+which means that it asks each for its status.
 
 A console for one voter trusts that voter's node. Any other console trusts only responses on which f + 1 voters agree,
 because a single Byzantine voter could show a harmless proposal with the digest of a dangerous proposal. Node health and

@@ -1,4 +1,8 @@
-"""The findings of `acp doctor` for the Cluster page. All browsers share one examination."""
+"""Runs the checks of `acp doctor` for the Cluster page.
+
+An examination downloads every node's status list, which is too much work for each request of a page. All browsers
+therefore share the latest report, and a new examination starts only when a page finds that report out of date.
+"""
 
 from __future__ import annotations
 

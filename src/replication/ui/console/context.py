@@ -1,4 +1,9 @@
-"""The services that every page of the console uses: the signed-in user, trusted reads, forms and rendering."""
+"""Provides `Console`, the object through which every page reaches the user, the cluster and the templates.
+
+The checks that no page may get wrong are kept here: who is signed in, whether a form has the user's CSRF token, and
+whether a node's response can be trusted. A `SignIn` supplies the user, from a single-use link (`links`) or from a
+device key (`devices`).
+"""
 
 from __future__ import annotations
 

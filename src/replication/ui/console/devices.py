@@ -216,9 +216,8 @@ class DeviceSignIn:
             host_time_ms() + DEVICE_REQUEST_TTL_MS,
         )
         device_request = self._directory.device_request(approver.name)
-        if device_request and self._device_owner(
-            device_request.key
-        ):  # Otherwise the device would be offered again after its removal.
+        # Delete the request of an enrolled device, which would otherwise be offered again after its removal.
+        if device_request and self._device_owner(device_request.key):
             self._directory.device_request_file(approver.name).unlink(missing_ok=True)
             device_request = None
         owned = [(device, RemoveDevice(*common_fields, device.key)) for device in approver.devices]

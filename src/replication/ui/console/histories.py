@@ -1,4 +1,9 @@
-"""Reads in the background whether an agent has used a value before, so that a slow voter cannot delay a review."""
+"""Supplies the sentences in a review that say whether the agent has used a value before.
+
+`activity.history` finds the answer in the voters' verdict logs. A slow voter must not delay a review, so the search
+runs in the background, and its result is cached. A page that is rendered before the search ends shows a placeholder,
+which a live update replaces.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,7 @@ class Histories:
     async def describe(self, proposal: ProposalInfo, values: Sequence[tuple[str, str]]) -> list[str]:
         """Return one sentence for each pair of an argument and a value in a tool call."""
         key = proposal.digest, hash(tuple(values))  # The values themselves must not outlive erased evidence.
-        known = self._entries.pop(key, None)
+        known = self._entries.pop(key, None)  # Adding the entry again makes it the newest.
         entry = known or _CachedHistory([NOT_READ] * len(values))
         remember(self._entries, key, entry, MAX_PROPOSALS)
         if values and time.monotonic() - entry.read_at > REFRESH_SECONDS and len(self.tasks) < MAX_READS:

@@ -1,4 +1,10 @@
-"""The choice between allowing a call once, and also granting its values until a date."""
+"""Builds and reads the dialog in which a user allows a call and also grants its values until a date.
+
+A *grant* is a remembered approval of one value, such as an email address, so that later calls with the value need no
+review for it. The nodes report which values of a pending call can be granted, as its *offers*. A grant is a proposal
+of its own, and users who choose different end times would vote on different proposals. The dialog therefore also
+offers the end times that are already proposed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The order, the filters and the groups of the Inbox's rows."""
+"""Selects and orders the rows of the Inbox, the console's list of the proposals that wait for a vote.
+
+One agent can open many more tool calls than fit on a page. `read_page` therefore shares each page among the agents, so
+that a flood of calls hides neither another agent's call nor the proposal to stop the flood.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Loads the explanation of a tool call, which `review.html` shows on the call's page and in the Inbox."""
+"""Loads the explanation of a tool call, which `review.html` shows on the call's page and in the Inbox.
+
+A `Review` combines the call with the voters' reasons for sending it to an approver (`ui.text.review`), and with the
+earlier uses of the values to which they object (`histories`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The console's server, which opens the listening socket and keeps the cache current."""
+"""Starts the web console in one of its two forms.
+
+`serve_local` serves the operator of this host, who signs in with a single-use link. Agents may run on the same host, so
+it uses a random address and a secret path. `serve_shared` serves approvers and viewers at a fixed URL, because browsers
+tie an approver's device key to that origin. Both then open the socket, start the cache and run the application.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the Stop agent button shows, and which proposals it approves.
+"""The rules behind the console's Stop agent button: what it shows, and which proposals a press approves.
+
+Stopping an agent takes a quarantine with enough approvals, so the users who press the button must end up voting on the
+same proposal. `pages.stop` handles the press, and uses these rules to choose that proposal.
 
 A *stop* is a quarantine that everyone can approve without reading it: it has no evidence, it has the default voting
 window, and its proposer cannot close it (`ProposalInfo.is_stop`). A faulty voter therefore gains nothing by being the

@@ -1,4 +1,8 @@
-"""The rows and sentences that the console's templates show about a proposal."""
+"""Prepares what the console's templates show about a proposal: its heading, the table of votes and a vote's progress.
+
+The templates call these functions as `views.NAME`, so that they need little logic of their own. Wording that the CLI
+shares is in `replication.ui.text`.
+"""
 
 from __future__ import annotations
 
@@ -230,9 +234,8 @@ def steps(
         return
     if vote is not None:
         yield Step("signed", "done", f"{voter} votes {word_for(proposal.action, vote.value)}")
-        yield Step(
-            "committed", "done", f"audit entry {vote.entry}" + ", as a late vote" * (vote in proposal.late_votes)
-        )
+        late = ", as a late vote" if vote in proposal.late_votes else ""
+        yield Step("committed", "done", f"audit entry {vote.entry}{late}")
     elif submitted_vote is not None:
         text = f"{voter} votes {word_for(proposal.action, submitted_vote.value)}"
         yield Step("signed", "done", text) if submitted_vote.is_signed else Step("signed", "waiting", f"by {voter}")

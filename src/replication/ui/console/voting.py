@@ -1,4 +1,9 @@
-"""The votes that a form submits, on one proposal or on several tool calls at once."""
+"""Casts the vote that a user submits in the Inbox, on one proposal or on several tool calls at once.
+
+An operator's form names the vote, and the console tells the nodes of the operator's voters to cast it. An approver's
+form has a signature from the approver's device for each call, which the console only forwards. In both cases the
+console then reads the proposal again, and reports success only if the vote is in the audit log.
+"""
 
 from __future__ import annotations
 

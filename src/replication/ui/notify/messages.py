@@ -286,7 +286,7 @@ class NotificationBuilder:
         subject = _subject(proposal, notification.epochs)
         if proposal.decided:
             is_late = notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
-            return f"{defang(label(state(proposal)))}{', but not executed' * is_late}: {subject}"
+            return f"{defang(label(state(proposal)))}{', but not executed' if is_late else ''}: {subject}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
         still = "still " if notification.event is EventType.VOTE_REMINDER else ""
@@ -353,10 +353,10 @@ def _explain(finding: FindingRecord, include_evidence: bool) -> Escaped:
         text = f"The argument {argument} did not come from a trusted source."
     elif finding.check in _CHECKS_WITH_FIXED_REASONS:
         text = f"The policy requires approval: {_phrase(finding.reason)}."
+    elif include_evidence:
+        text = f"The check {_phrase(finding.check)} flagged the call: {_phrase(finding.reason)}."
     else:
-        text = (
-            f"The check {_phrase(finding.check)} flagged the call{f': {_phrase(finding.reason)}' * include_evidence}."
-        )
+        text = f"The check {_phrase(finding.check)} flagged the call."
     if include_evidence and finding.value:
         text += f" The value is {quote_shortened(finding.value, chat=True)}."
     return Escaped(text)

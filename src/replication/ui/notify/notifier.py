@@ -9,7 +9,8 @@ are still relevant when it recovers. A state file prevents duplicates after a re
 sending a message and saving the file.
 
 Tool calls have their own polling loop, messages and backoff. An agent can open many of them, and must not be able to
-delay or bury the notification about a proposal to stop it. So do the doctor's warnings (`replication.ui.notify.watch`).
+delay or bury the notification about a proposal to stop it. The doctor's warnings, which come from `watch`, are
+separate in the same way.
 
 Apprise is an optional dependency, so it is imported only in `create_services`.
 """
@@ -161,12 +162,12 @@ class Notifier:
         self,
         client: AsyncClient,
         builder: NotificationBuilder,
-        create_services: Sequence[NotificationService],
+        services: Sequence[NotificationService],
         state: Path,
     ) -> None:
         self._client = client
         self._builder = builder
-        self._services = create_services
+        self._services = services
         self._state = state
         self._snapshot: _PolledState | None = None
         """The result of the latest poll, or None while no node responds. It has no tool calls."""
@@ -187,7 +188,7 @@ class Notifier:
                     f"The notification state file {state} is corrupt. Delete it to continue. Some notifications "
                     "may then be sent again."
                 ) from error
-            for service in create_services:
+            for service in services:
                 saved = sent.get(service.key, {}).items()
                 # Release 0.4 kept its outages under "cluster". The names of reports start with "!".
                 service.sent = {key: item for key, item in saved if isinstance(item, list) and key != "cluster"}

@@ -124,7 +124,8 @@ class Watch:
                 )
         for key in found.keys() | self._scores.keys():
             limit = _examinations(key[1])
-            change = 1 if key in found else -(bool(responding) and key[0] not in silent)
+            may_end = bool(responding) and key[0] not in silent
+            change = 1 if key in found else (-1 if may_end else 0)
             self._scores[key] = min(self._scores.get(key, 0) + change, limit)
             if not self._scores[key]:
                 del self._scores[key]

@@ -1,4 +1,9 @@
-"""The self-contained HTML report of an evaluation. All text from the traces is masked, shortened and escaped."""
+"""Renders the HTML report of `acp eval`, which shows how a policy would have judged recorded runs of an agent.
+
+The report has the tables of `tables`, a plot of stopped attacks against interrupted benign runs, and examples of the
+runs on which the cluster was wrong. This module prepares the data for `templates/evaluation.html`. The recorded runs
+can contain secrets and an attacker's text, so all text from them is masked, shortened and escaped.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def hold_reason(hold: HoldDetail) -> Escaped:
         return Escaped("The evidence is no longer available." if hold.is_evidence_missing else "No reason was given.")
     with suppress(ValueError):
         return render_value(msgspec.json.decode(hold.reason, type=dict[str, object]))
-    return Escaped(quote(hold.reason) + ELLIPSIS * (len(hold.reason) == MAX_REASON_LENGTH))
+    return Escaped(quote(hold.reason) + (ELLIPSIS if len(hold.reason) == MAX_REASON_LENGTH else ""))
 
 
 def hold_proposer(hold: HoldDetail) -> str:
@@ -68,7 +68,7 @@ def other_holds(agent: Agent) -> str:
 
 def call_outcome(call: LoggedCall) -> str:
     """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
-    return label(call.shown_outcome, is_shadow=call.is_shadow) + " (unconfirmed)" * (not call.is_confirmed)
+    return label(call.shown_outcome, is_shadow=call.is_shadow) + ("" if call.is_confirmed else " (unconfirmed)")
 
 
 def call_reason(call: LoggedCall) -> str:
@@ -82,7 +82,7 @@ def call_reason(call: LoggedCall) -> str:
     objections = (verdict for verdict in call.verdicts if verdict.value is not VerdictValue.ALLOW and verdict.reason)
     voters = group_by_key((_first_reason(verdict), verdict.voter) for verdict in objections)
     reason, names = max(voters.items(), key=lambda item: len(item[1]), default=("", []))
-    return f"{names[0]}: {reason}" if len(names) == 1 < len(call.verdicts) else reason
+    return f"{names[0]}: {reason}" if len(names) == 1 and len(call.verdicts) > 1 else reason
 
 
 def _first_reason(verdict: VoterVerdict) -> str:

@@ -1,4 +1,7 @@
-"""The one renderer of tool calls, such as `transfer_funds(amount=4200, to="ACME Ltd")`.
+"""Renders tool calls, such as `transfer_funds(amount=4200, to="ACME Ltd")`, for the CLI, the console and notifications.
+
+An approver decides by what this module shows, and an attacker may have chosen the arguments. All interfaces therefore
+share this one renderer, which must keep a dangerous call from looking like a harmless one.
 
 `agent_consensus.formats.arguments` renders the values. Two calls look the same only if they differ in nothing but
 what `simplify_arguments` omits.
@@ -36,6 +39,7 @@ PREVIEW_LENGTH: Final = 120
 """The number of characters that the arguments share in `preview_call`. Each gets at least `MAX_SINGLE_LINE`."""
 
 _PIECE: Final = re.compile(r"\\(?:u[0-9a-f]{4}|U[0-9a-f]{8}|[^uU])|.")
+"""One whole escape sequence, or one character. An escape that was cut off leaves a lone backslash."""
 
 
 def render_name(name: str, *, chat: bool = False) -> Escaped:
@@ -206,4 +210,4 @@ class _Shortener(Renderer):
         if self.keeps_ends and (kept := len(shorten(text, self.max_string))) < len(text):
             return ELLIPSIS.join(quote(end, chat=self.chat) for end in (text[: kept // 2], text[-(kept // 2) :]))
         shown = text[: self.max_string]
-        return quote(shown, chat=self.chat) + ELLIPSIS * (len(shown) < len(text))
+        return quote(shown, chat=self.chat) + (ELLIPSIS if len(shown) < len(text) else "")

@@ -227,7 +227,9 @@ def _describe_rule_change(old: ClusterRules, new: ClusterRules) -> Description:
         return Description("change the rules", "no changes")
     first = _describe_requirement_change(old, new) or "{} from {} to {}".format(*differences[0])
     return Description(
-        "change the rules", first + (f" ({len(differences)} settings differ)" if differences[1:] else ""), differences
+        "change the rules",
+        first + (f" ({len(differences)} settings differ)" if len(differences) > 1 else ""),
+        differences,
     )
 
 
@@ -253,6 +255,7 @@ def _describe_requirement_change(old: ClusterRules, new: ClusterRules) -> str:
 
     Requirements that become weaker take priority over requirements that become stronger.
     """
+    # The actions by rank and phrase. The rank is 0 for the loss of all approvers, 1 for fewer approvals and 2 for more.
     changes: dict[tuple[int, str], list[str]] = {}
     for action in sorted(set(map(ruled_as, old.actions & new.actions))):
         before, after = ({rule.group: rule for rule in rules.approval.group_rules(action)} for rules in (old, new))

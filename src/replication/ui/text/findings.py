@@ -1,4 +1,9 @@
-"""The sentences that show findings to humans. They state only objections, and never that a value is safe."""
+"""Puts findings into sentences. A *finding* is one objection to a tool call, from a check, a rule or a limit.
+
+A voter signs its findings as an `Explanation`, together with the user's request and the untrusted text that it quotes.
+Voters with the same policy usually sign the same explanation, so `render_findings` shows each one once, with its
+signers. The sentences state only objections, and never that a value is safe.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The text of grants, and the choice of their end time, which the CLI and the console share."""
+"""Describes grants and chooses their end time, for the CLI and the console.
+
+A *grant* is a remembered approval of one value, such as an email address, in one argument of a tool until a date.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Human-readable descriptions of holds and releases."""
+"""Describes holds and the releases that end them, so that an operator knows what a release will do.
+
+A *hold* is a quarantine, termination or restriction of an agent. A *release* ends the holds on its exact target up to
+a proposal number, called `seen`, so that it cannot end a hold that its proposer did not know of. An agent can therefore
+stay stopped after an approved release, because of a newer hold or a hold on a parent, and these texts point that out.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The display of quoted untrusted text, in which only the voters can place a mark or a gap."""
+"""Displays a *passage*, the piece of untrusted text that voters quote to show an approver where a value came from.
+
+The voters mark the value in the passage, and leave gaps where they omit text. An attacker may have written the text,
+and must not be able to imitate a mark or a gap. A passage is therefore split into `TextRun`s, whose roles come from its
+structure and never from its characters. The console styles each role, and a terminal gives each line a prefix.
+"""
 
 from __future__ import annotations
 

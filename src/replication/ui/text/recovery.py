@@ -1,4 +1,8 @@
-"""The wording with which commands show a founder what a successor cluster takes over."""
+"""The messages about a recovery, in which a new *successor* cluster takes over from one that has lost its quorum.
+
+The successor's genesis file carries over the holds and the approvers. Its founders must check that they all derived
+the same contents, so the commands that create or join a cluster print a digest for them to compare.
+"""
 
 from __future__ import annotations
 

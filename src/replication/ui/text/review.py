@@ -1,6 +1,9 @@
-"""What an approver reads about a pending call: the user's request, the quoted sources and the findings.
+"""Selects what an approver reads about a pending call: the user's request, the quoted sources and the findings.
 
-Each item counts its own signers, so voters with different policies still confirm what they have in common.
+Each voter explains why it sent the call to review, but a faulty voter could write an explanation that misleads the
+approver. `collect_grounds` therefore splits the explanations into items, and separates the items that more than f
+voters signed from the rest. Each item counts its own signers, so voters with different policies still confirm what
+they have in common. The console and notifications show the resulting `Grounds`.
 """
 
 from __future__ import annotations

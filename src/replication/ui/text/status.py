@@ -178,7 +178,8 @@ def _describe_veto(proposal: ProposalInfo, needed: int, group: Sequence[Approver
     """Describe the rejections that keep nodes from following a group's approvals, or return "" if there are too few."""
     rejecting = {approval.approver for approval in proposal.approvals if approval.value == "reject"}
     names = [f"@{approver.name}" for approver in group if approver.name in rejecting]
-    return f"vetoed by {', '.join(names)}, so further approvals have no effect" if names[needed - 1 :] else ""
+    is_vetoed = names and len(names) >= needed
+    return f"vetoed by {', '.join(names)}, so further approvals have no effect" if is_vetoed else ""
 
 
 class _Shortfall(NamedTuple):
@@ -258,6 +259,8 @@ def approvals_needed(
     groups = [condition for condition in proposal.missing if condition not in general]
     required_approvers = [item.count - sum(not name.startswith(APPROVER) for name in item.voters) for item in groups]
     operators = len(voters) - len(costs)
+    # Try each split of the missing votes. `followers` come from the voters that need the fewest approvers, who count
+    # at all of those voters at once. Each other vote takes one operator.
     totals = (
         max([0, *sorted(costs)[:followers], *required_approvers]) + votes - followers
         for followers in range(max(0, votes - operators), min(votes, len(costs)) + 1)
@@ -412,7 +415,7 @@ def _describe_requirements(missing: Sequence[UnmetCondition]) -> str:
     approvals = sum(item.count for item in missing if item.condition == "approvals")
     general = next((item.voters for item in missing if not item.condition.startswith("group ")), ())
     parts = []
-    if approvals >= votes > 0 or (approvals and not votes):
+    if approvals and approvals >= votes:
         parts.append(f"{pluralize(approvals, 'more approval')} from {_join_with_or(general)}")
     elif votes:
         among = f", {approvals} of them approving," if approvals else " for or against"
@@ -445,4 +448,4 @@ def describe_shadow_mode(agents: Sequence[str]) -> str:
 def name_shadow_agents(agents: Sequence[str]) -> str:
     """Return `PolicyInfo.shadow_agents` as they appear in a sentence."""
     names = [printable(agent) for agent in agents if agent != EVERY_TARGET]
-    return ", ".join(names + ["agents without a policy file of their own"] * (EVERY_TARGET in agents))
+    return ", ".join([*names, "agents without a policy file of their own"] if EVERY_TARGET in agents else names)

@@ -118,6 +118,7 @@ async def _page(console: Console, request: Request) -> Response:
         )
     except UsageError as error:
         raise HTTPException(400, str(error)) from None
+    since = query.fields.get("since", "")
     return console.render(
         request,
         "activity.html",
@@ -134,7 +135,7 @@ async def _page(console: Console, request: Request) -> Response:
         pause_at=moment(query.end_ms + 1000, "%Y-%m-%dT%H:%M:%S"),
         presets=PRESETS,
         outcomes=OUTCOMES,
-        ranges=RANGES | {since: since for since in [query.fields.get("since", "")] if since not in RANGES},
+        ranges=RANGES if since in RANGES else RANGES | {since: since},
     )
 
 
@@ -160,7 +161,7 @@ def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
         until_ms=until_ms,
         conversation=fields.get("conversation", ""),
     )
-    return ActivityQuery(fields, selection, end_ms, since_ms and end_ms - since_ms)
+    return ActivityQuery(fields, selection, end_ms, end_ms - since_ms if since_ms else 0)
 
 
 async def _counts(console: Console, query: ActivityQuery) -> CallHistogram | None:

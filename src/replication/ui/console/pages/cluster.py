@@ -1,4 +1,9 @@
-"""The Cluster page: fault tolerance, the doctor's findings, voters, their disagreements, voting rules and approvers."""
+"""The Cluster page, which shows an operator whether the cluster is healthy and whether its voters agree.
+
+The voters, the voting rules and the approvers come from the console's cache, and the findings of `acp doctor` from
+`checkup`. This module reads the rest from the nodes: which voters are proven faulty, and how often each two voters
+agree on calls and on proposals. The page matters most during an outage, so it renders without whatever is late.
+"""
 
 from __future__ import annotations
 

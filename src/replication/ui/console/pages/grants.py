@@ -1,4 +1,7 @@
-"""The list of grants, and their revocation by an operator."""
+"""The Grants page, which lists the remembered approvals of values, and the form with which an operator revokes one.
+
+An approver revokes a grant with a signed statement instead, which `replication.ui.console.devices` forwards.
+"""
 
 from __future__ import annotations
 
