@@ -80,7 +80,9 @@ class _Scrubber:
         self._parent = (store.chain.block(self.height)[0].header if self.height else genesis_header(store.genesis)).hash
         self._rows = Counter(epochs=self._state.epoch.revision)
         earlier = self._state.proposals
-        [(self._rows["proposals"],)] = store.database.query("SELECT COUNT(*) FROM proposals WHERE number <= ?", earlier)
+        self._rows["proposals"] = store.database.query("SELECT COUNT(*) FROM proposals WHERE number <= ?", earlier)[0][
+            0
+        ]
         for (reports,) in store.database.query(
             "SELECT reports FROM proposals WHERE number <= ? AND reports <> ''", earlier
         ):
