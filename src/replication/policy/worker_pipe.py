@@ -47,14 +47,12 @@ class WorkerPipe(asyncio.SubprocessProtocol):
 
     Attributes:
         loaded: The result of loading the policy, or None if the process exited first.
-        checks: The checks of the loaded policy.
         is_usable: Whether the process is running and is not being stopped.
     """
 
     def __init__(self, source: PolicySource) -> None:
         self._loop = asyncio.get_running_loop()
         self.loaded: asyncio.Future[Loaded | None] = self._loop.create_future()
-        self.checks: tuple[str, ...] = ()
         self.is_usable = True
         self._source = source
         self._encoder = Encoder(enc_hook=TranscriptSender().encode)
@@ -164,7 +162,6 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         if isinstance(message, LateResponse):
             self._resolve(message.ticket, message.evaluation)
         elif not self.loaded.done():
-            self.checks = message.checks
             self._load_cpu_seconds = message.total_cpu_seconds
             self.loaded.set_result(message)
 

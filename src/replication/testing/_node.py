@@ -180,7 +180,7 @@ class _InProcessWorker(PolicyProcess):
         return FilePolicy(self._parse(), protected_paths=list(self.texts))
 
     async def start(self) -> None:
-        self.rules = self._policy.rules
+        _ = self._policy  # Load the policy now, so that an invalid one raises here.
 
     async def submit(self, policy_inputs: Sequence[WorkerInput]) -> list[Outcome]:
         first = policy_inputs[0]

@@ -93,7 +93,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def worker(directory: Path) -> Iterator[Worker]:
-    with policy_evaluator(SETTINGS, directory) as (evaluate, _):
+    with policy_evaluator(SETTINGS, directory) as evaluate:
         yield evaluate
 
 

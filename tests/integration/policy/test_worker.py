@@ -75,14 +75,14 @@ def rules(tmp_path: Path) -> PolicySettings:
 
 
 def test_policy_worker_restarts_after_hang_or_exit(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    with policy_evaluator(voter(tmp_path), Path()) as (evaluate, _):
+    with policy_evaluator(voter(tmp_path), Path()) as evaluate:
         first = evaluate(incident(do="pid"))
         gone = evaluate(incident(do="exit"))
         raised = evaluate(incident(do="raise"))
         approved = evaluate(incident(do="approve"))
         deaf = evaluate(incident(do="read"))
         last = evaluate(incident(do="pid"))
-    with policy_evaluator(voter(tmp_path, 1), Path()) as (evaluate, _):
+    with policy_evaluator(voter(tmp_path, 1), Path()) as evaluate:
         hung = evaluate(incident(do="loop"))
     assert hung.answer is Answer.ERROR
     assert "did not finish within 1 s" in str(hung.diagnostics[0])
@@ -188,7 +188,7 @@ def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(tmp_pa
 def test_policy_worker_that_cannot_import_again_keeps_the_error_text_out_of_the_summary(tmp_path: Path) -> None:
     marker = tmp_path / "down"
     code = f"import os\nif os.path.exists({str(marker)!r}):\n    raise OSError('a password')\n{CODE}"
-    with policy_evaluator(voter(tmp_path, text=code), Path()) as (evaluate, _):
+    with policy_evaluator(voter(tmp_path, text=code), Path()) as evaluate:
         marker.touch()
         evaluate(incident(do="exit"))
         evaluation = evaluate(incident(do="approve"))
@@ -199,7 +199,7 @@ def test_policy_worker_that_cannot_import_again_keeps_the_error_text_out_of_the_
 
 
 def test_policy_worker_with_timeout_while_waiting_charges_no_restart(tmp_path: Path) -> None:
-    with policy_evaluator(voter(tmp_path, 1), Path()) as (evaluate, _):
+    with policy_evaluator(voter(tmp_path, 1), Path()) as evaluate:
         evaluation = evaluate(incident(do="hang"))
     assert evaluation.is_lost
     assert evaluation.cpu_seconds < 0.05

@@ -198,7 +198,6 @@ def _host(engine: Engine) -> Iterator[_Substitute]:
 class _PolicyWorker:
     """A `WorkerPipe` that evaluates a policy without a child process."""
 
-    checks = ()
     cpu_seconds = 0.0
 
     def __init__(self, source: PolicySource, *_limits: object) -> None:

@@ -158,7 +158,7 @@ def _test_files(path: Path | None) -> list[LoadedFile]:
 def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]:
     """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
     results = []
-    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
+    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as evaluate:
         for case in cases:
             evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
             results.append(

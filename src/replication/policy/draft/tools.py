@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from agent_consensus.formats.tags import plain_view
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry, declaration_digest
+from replication._util.grouping import group_by_key
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.labels import Path
 from replication.policy.checks.origin.declarations import Parameter, resolve_reference
@@ -76,11 +77,8 @@ def recorded_tools(calls: Sequence[ReplayedCall]) -> dict[str, Tool]:
 
 def constants_of(tools: Iterable[Tool], min_tools: int) -> dict[str, str | int]:
     """Return the value of each control argument that had the same value in every call of several tools."""
-    uses = defaultdict[str, list[Argument]](list)
-    for tool in tools:
-        for argument in tool.arguments:
-            if argument.values and argument.role is ArgumentRole.CONTROL:
-                uses[argument.name].append(argument)
+    passed = (argument for tool in tools for argument in tool.arguments if argument.values)
+    uses = group_by_key((argument.name, argument) for argument in passed if argument.role is ArgumentRole.CONTROL)
     constants = {}
     for name, arguments in uses.items():
         first, *others = (value for argument in arguments for value in argument.values)

@@ -117,9 +117,8 @@ async def replay(
     Raises:
         PolicyError: A policy cannot be loaded.
     """
-    calls = [call for run in runs for call in run.calls]
-    rejections = [rejection_of(call) for call in calls]
-    valid_calls = [call for call, rejection in zip(calls, rejections, strict=True) if not rejection]
+    calls = [(run, call, rejection_of(call)) for run in runs for call in run.calls]
+    valid_calls = [call for _, call, rejection in calls if not rejection]
     behaviors = [voter.behavior for voter in voters]
     policies: dict[Hashable, _RunningPolicy] = {}
     finished = 0
@@ -137,14 +136,10 @@ async def replay(
             for policy in policies.values():
                 group.create_task(policy.evaluate_all(valid_calls, advance))
     by_voter = [policies[behavior] for behavior in behaviors]
-    owners = (run for run in runs for _ in run.calls)
-    valid_runs = [run for run, rejection in zip(owners, rejections, strict=True) if not rejection]
+    valid_runs = [run for run, _, rejection in calls if not rejection]
     by_policy = {policy: list(policy.verdicts(valid_runs, valid_calls)) for policy in policies.values()}
     verdicts = (tuple(by_policy[policy][index] for policy in by_voter) for index in range(len(valid_calls)))
-    call_results = (
-        CallResult(call, () if rejection else next(verdicts), rejection)
-        for call, rejection in zip(calls, rejections, strict=True)
-    )
+    call_results = (CallResult(call, () if rejection else next(verdicts), rejection) for _, call, rejection in calls)
     results = [RunResult(run, [next(call_results) for _ in run.calls]) for run in runs]
     return Replay(voters, [policy.checks for policy in by_voter], results)
 

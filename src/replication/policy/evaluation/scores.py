@@ -277,10 +277,9 @@ def _voter_score(replay: Replay, index: int) -> VoterScore:
 
 
 def _check_scores(replay: Replay) -> Iterable[CheckScore]:
-    runners = replay.checks
-    for check, count in Counter(check for checks in runners for check in checks).items():
+    for check, count in Counter(check for checks in replay.checks for check in checks).items():
         alone = figures(replay.results, partial(_check_decision, check))
-        yield CheckScore(check, count, count >= commit_quorum(len(runners)), alone)
+        yield CheckScore(check, count, count >= commit_quorum(len(replay.checks)), alone)
 
 
 def _interruptions(results: Sequence[RunResult]) -> tuple[Interruption, ...]:
@@ -309,17 +308,13 @@ def _invalid_reasons(replay: Replay, call: CallResult) -> dict[str, str]:
 
 
 def _causes(replay: Replay, reasons_of: Callable[[Replay, CallResult], dict[str, str]]) -> tuple[Failure, ...]:
-    locations: dict[str, list[str]] = {}
-    voters: dict[str, set[str]] = {}
-    for result in replay.results:
-        for call in result.calls:
-            reasons = reasons_of(replay, call)
-            for voter, problem in reasons.items():
-                voters.setdefault(problem, set()).add(voter)
-            for problem in dict.fromkeys(reasons.values()):
-                locations.setdefault(problem, []).append(result.run.location)
+    by_call = [(result.run, reasons_of(replay, call)) for result in replay.results for call in result.calls]
+    voters = group_by_key((problem, voter) for _, reasons in by_call for voter, problem in reasons.items())
+    locations = group_by_key(
+        (problem, run.location) for run, reasons in by_call for problem in dict.fromkeys(reasons.values())
+    )
     failures = (
-        Failure(mask_text(problem), tuple(sorted(voters[problem])), len(affected), affected[0])
+        Failure(mask_text(problem), tuple(sorted(set(voters[problem]))), len(affected), affected[0])
         for problem, affected in locations.items()
     )
     return tuple(sorted(failures, key=attrgetter("calls"), reverse=True))

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from agent_consensus.formats.tags import plain_view
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind
+from replication._util.grouping import group_by_key
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.labels import matches_name
 from replication.policy.checks.origin.declarations import Parameter
@@ -22,11 +23,9 @@ from replication.policy.file.format import PolicyFile
 
 def unmatched_paths(file: PolicyFile, calls: Sequence[ReplayedCall]) -> Iterator[str]:
     """Yield a warning for each path that matches nothing. A tool without recordings gives no evidence either way."""
-    arguments = defaultdict[str, list[object]](list)
+    arguments = group_by_key((call.tool, plain_view(call.arguments).arguments) for call in calls)
     results = defaultdict[str, list[object]](list)
     declarations = defaultdict[str, list[str]](list)
-    for call in calls:
-        arguments[call.tool].append(plain_view(call.arguments).arguments)
     for entry in {entry for call in calls for entry in call.transcript or ()}:
         if entry.kind in DECLARATION_KINDS:
             declarations[entry.tool].append(entry.text)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -13,12 +13,15 @@ from replication.policy.cel import short_text
 from replication.policy.checks.budget import InlineBudget, NeedsWorkerError, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.origin.passages import Search, Source, quote_sources
+from replication.policy.checks.labels import Labels
+from replication.policy.checks.origin.check import Origins
+from replication.policy.checks.origin.passages import quote_sources
 from replication.policy.engine import own_location
 from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
+_NOTHING_TO_QUOTE: Final = Origins(Labels(), is_untrusted=True)
 
 
 @dataclass(slots=True)
@@ -31,10 +34,7 @@ class Report:
         failures: The descriptions of the checks that failed.
         diagnostics: The details of what could not be evaluated.
         rules: The locations of the rules that matched.
-        user_message: The start of the user's latest message.
-        first_user_message: The user's first message, if there is a later one.
-        sources: See `Origins`.
-        searches: The values without a trusted origin, each with its sources.
+        origins: The result of the origin check, from which a review quotes the user's messages and the untrusted text.
         inline: The budget of all checks together if the node evaluates the call itself, or None.
         accepts_confirmation: See `Evaluation`.
     """
@@ -44,10 +44,7 @@ class Report:
     failures: list[str] = field(default_factory=list)
     diagnostics: list[Diagnostic] = field(default_factory=list)
     rules: list[str] = field(default_factory=list)
-    user_message: str = ""
-    first_user_message: str = ""
-    sources: Callable[[], Sequence[Source]] = tuple
-    searches: tuple[Search, ...] = ()
+    origins: Origins = _NOTHING_TO_QUOTE
     inline: InlineBudget | None = None
     accepts_confirmation: bool = False
 
@@ -103,10 +100,12 @@ class Report:
             return _ALLOWED
         findings = tuple(sorted(map(_masked, dict.fromkeys(self.findings)), key=lambda finding: not finding.deny))
         reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
-        messages = self.first_user_message, self.user_message
+        messages = self.origins.first_user_message, self.origins.user_message
         first_message, user_message = map(mask_text, messages)
         passages, omitted = (
-            quote_sources(self.searches, self.sources(), messages) if answer is Answer.REVIEW else ((), 0)
+            quote_sources(self.origins.searches, self.origins.sources(), messages)
+            if answer is Answer.REVIEW
+            else ((), 0)
         )
         return Evaluation(
             answer,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from agent_consensus.formats.tags import RESERVED_KEYS
+from replication._util.grouping import group_by_key
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.labels import Labels, Path
 from replication.policy.checks.origin.values import Value, values_in
@@ -43,7 +43,6 @@ class Parameter:
         self._budget = budget
         self._children: dict[str | None, Parameter] = {}
         forms: dict[int, dict[str, Any]] = {}
-        properties = defaultdict[str, list[object]](list)
         parts = list(schemas)
         for part in parts:  # The list grows.
             if isinstance(part, list):
@@ -54,14 +53,12 @@ class Parameter:
                 if isinstance(reference := part.get("$ref"), str):
                     budget.charge(reference, steps=0)
                     parts.append(resolve_reference(reference, root))
-                for key, schema in _entries(part.get("properties")).items():
-                    properties[key].append(schema)
-        work = len(parts) + sum(map(len, properties.values()))
+        self.forms = list(forms.values())
+        self.properties = group_by_key(item for form in self.forms for item in _entries(form.get("properties")).items())
+        work = len(parts) + sum(map(len, self.properties.values()))
         budget.charge(steps=work // _PARTS_PER_STEP)
         budget.charge_inline(work / 2)
-        self.forms = list(forms.values())
-        self.properties = dict(properties)
-        self.is_mapping = not properties and all(
+        self.is_mapping = not self.properties and all(
             "patternProperties" in form or form.get("additionalProperties", "properties" not in form) is not False
             for form in self.forms
         )
