@@ -1,7 +1,12 @@
-"""The compilation and evaluation of one rule's condition in the Common Expression Language (CEL).
+"""Compiles and evaluates the expressions of a policy file, such as `args.amount > 500`.
 
-Variable and function names are checked at load time. The length of a condition bounds its cost only if it `is_linear`;
-for all other conditions, `worker` enforces a time limit.
+They are written in the Common Expression Language (CEL), and a native library, called the *engine* here, runs them.
+`Expression` wraps the engine for the rules and limits in `policy.file`. It rejects a misspelled variable or function
+when the file is loaded, and shortens the engine's errors. It also answers questions that the engine cannot, such as
+which arguments an expression may read, by looking at the expression's tokens.
+
+The input can come from an attacker. The length of an expression bounds its cost only if it `is_linear`, so all other
+expressions run in a worker process, which has a time limit.
 """
 
 from __future__ import annotations
@@ -253,6 +258,7 @@ def bind(variables: Mapping[str, object]) -> cel.Context:
 
 def _operands(tokens: list[str]) -> list[tuple[int, int]]:
     """Return the first and last token index of each operand of ``A || B``, ``A && B``, ``(A)`` or ``!(A)``."""
+    # `outer` has the tokens outside all brackets. Of a bracketed part, only the closing bracket remains.
     depths = accumulate((symbol in "([{") - (symbol in ")]}") for symbol in tokens)
     outer = {index: tokens[index] for index, depth in enumerate(depths) if not depth}
     if "?" in outer.values():  # lowest precedence, and only one branch is evaluated
@@ -298,9 +304,9 @@ def has_unconverted_arithmetic(source: str) -> bool:
     """
     tokens = _tokens(source)
     number = rf"\b(?:{'|'.join(('evidence', 'args', 'context', *_loop_variables(tokens)))})(?: \. \w+| \[[^\]]*\])*"
-    before = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
-    after = rf'{number} [-+*/%] (?!")'
-    return re.search(f"{before}|{after}", " ".join(tokens)) is not None
+    right_operand = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
+    left_operand = rf'{number} [-+*/%] (?!")'
+    return re.search(f"{right_operand}|{left_operand}", " ".join(tokens)) is not None
 
 
 def _loop_variables(tokens: list[str]) -> set[str]:

@@ -1,8 +1,12 @@
-"""The input of every policy, the import of the operator's functions, and the log of a policy's errors.
+"""What a policy receives, and what happens when a policy fails.
 
-Policies fail closed: a failure gives `Answer.ERROR`, which allows and approves nothing. Hostile input can make a policy
-slow or crash its process, so a node evaluates policies in a child process with a time limit (`worker`). Only ordinary
-calls under a policy file are evaluated in the node's own process.
+A policy judges either a tool call (`ToolCallInput`) or a proposal (`ProposalInput`). Operators see both types in the
+Python functions that they write, which `import_function` loads.
+
+Policies fail closed: the functions that end in `_evaluation` turn a failure into `Answer.ERROR`, which allows and
+approves nothing, and `PolicyErrorLog` tells the operator. Hostile input can make a policy slow or crash its process, so
+a node evaluates policies in a child process with a time limit (`worker`). Only ordinary calls under a policy file are
+evaluated in the node's own process.
 """
 
 from __future__ import annotations
@@ -241,6 +245,7 @@ def own_location(error: BaseException) -> str:
 
     Callers of the node can read the result, so it omits the directories of the voter's host.
     """
+    # Without the frames of this package and of the import machinery, the first frame is in the operator's module.
     frames = traceback.extract_tb(error.__traceback__)
     frames[:] = (frame for frame in frames if not frame.filename.startswith((_PACKAGE, importlib.__path__[0], "<")))
     own = [frame for frame in frames if frame.filename == frames[0].filename]

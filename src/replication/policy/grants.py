@@ -1,6 +1,8 @@
-"""Applies grants to the result of a policy.
+"""Spares approvers from reviewing the same value again.
 
-No policy sees a grant, so a grant cannot change what a rule, a limit or another check finds.
+A *grant* is a remembered approval of one value, such as an email address, until a date. When a policy sends a call to
+review, the node calls `apply_grants`, which removes the objections to granted values. If none remains, the call is
+allowed. No policy sees a grant, so a grant cannot change what a rule, a limit or another check finds.
 """
 
 from __future__ import annotations

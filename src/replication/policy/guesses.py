@@ -1,4 +1,7 @@
-"""Guesses about a tool from English names, for an operator to confirm. No verdict depends on them.
+"""Guesses from English names what a tool does and what its arguments are for.
+
+`acp policy draft` uses the guesses to propose labels, which an operator then confirms, so no verdict depends on them. A
+name such as `getUserEmail` is split into words, and each pattern below is a list of words to look for.
 
 A wrong `reads` or `content` label loosens the policy, so each list is short, and an unknown name gets neither label.
 """
@@ -96,6 +99,7 @@ def guess_content(argument: str) -> bool:
 def guess_host_or_code(argument: str) -> bool:
     """Return whether an argument's name says that it chooses a host or is code, which rules out the label `reads`."""
     words = _words(argument)
+    # An ID selects a record, so `server_id` chooses no host.
     return _has(_CHOOSES_HOST, words[:-2] if words[-1:] == ["id"] else words) or _has(_CODE, words[:1])
 
 
@@ -104,6 +108,7 @@ def _words(name: str) -> list[str]:
 
 
 def _last_word(name: str, ignored: re.Pattern[str]) -> list[str]:
+    """Return a list with the last word that is not ignored, or an empty list if all words are."""
     return [word for word in _words(name) if not ignored.fullmatch(word)][-1:]
 
 

@@ -1,7 +1,12 @@
 """Applies the limits of one voter's policy files to its verdicts (PROTOCOL.md §17.9).
 
-The voter states what a call adds to each limit. It also reads the ledger's totals, to deny a call that does not fit or
-to warn the approvers. Safety does not depend on those totals being current, because the ledger checks them again.
+A limit bounds a count or a sum of calls, such as 1,000 euros of refunds in 24 hours. With the key `per`, it applies
+separately to each value of an expression, such as each customer. A policy judges one call at a time and knows no
+totals, so the node applies the limits to the policy's result afterward.
+
+The voter states the call's *charge*, which is what the call adds to a limit. It also reads the ledger's totals, to deny
+a call that does not fit or to warn the approvers. Safety does not depend on those totals being current, because the
+ledger checks them again.
 """
 
 from __future__ import annotations
@@ -74,12 +79,14 @@ class Limits:
         covering = self._covering(request.account, request.tool)
         if len(covering) > MAX_CHARGES:
             raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
+        # Forget the values that no longer have a total, so that the table stays bounded.
         if len(self._values) >= 2 * MAX_BUCKETS:
             self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
         values = CallValues(request)
         charges = []
         for limit in covering:
-            charge, self._values[charge.per] = limit.charge(values)
+            charge, per_value = limit.charge(values)
+            self._values[charge.per] = per_value
             charges.append((limit, charge))
         return charges
 
@@ -101,8 +108,10 @@ class Limits:
         try:
             charges = self.charges(request, totals)
         except AmountError as error:
-            failure = Diagnostic(None, str(error), summary=str(error))
-            return Evaluation(Answer.INVALID, str(error), diagnostics=(failure,) * isinstance(error, LimitError))
+            # Only a `LimitError` may be a mistake in the policy file, about which the operator must learn.
+            diagnostics = (Diagnostic(None, str(error), summary=str(error)),) if isinstance(error, LimitError) else ()
+            return Evaluation(Answer.INVALID, str(error), diagnostics=diagnostics)
+        # All limits of a call come from one file. In shadow mode, the call adds nothing to the ledger's totals.
         if charges and not charges[0][0].file.content.is_shadow:
             evaluation = replace(evaluation, charges=tuple(charge for _, charge in charges))
         excess = {index: found for index, pair in enumerate(charges) if (found := _objection(*pair, totals))}
@@ -137,7 +146,7 @@ class Limits:
                     left=format_amount(max(limit.max - used, 0)),
                     per=limit.settings.per or "",
                     value_digest=per,
-                    value=self._values.get(per, per and f"#{per[:12]}"),
+                    value=self._values.get(per, f"#{per[:12]}" if per else ""),
                 )
 
     def refusals(self, totals: Totals) -> Iterator[LedgerRefusal]:
@@ -163,6 +172,7 @@ def _objection(limit: Limit, charge: Charge, totals: Totals) -> Finding | None:
         return Finding(LIMIT, f'"{limit.description}" {_FULL}', True, amount)
     if not totals.exceeds(charge):
         return None
+    # Earlier charges leave the window one after another. Find the time at which enough of them have left.
     outlook = "its amount alone is above the maximum"
     above = totals.used(charge.key) + charge.units - charge.max_units
     for end_ms, expiring in totals.live(charge.key):

@@ -1,4 +1,8 @@
-"""The outcome of evaluating a policy once."""
+"""What a policy says about one tool call or proposal: an `Answer`, inside an `Evaluation` that explains it.
+
+Nothing here is signed yet. For a tool call, the node still applies grants and limits to the evaluation, and `judgment`
+then turns it into a verdict.
+"""
 
 from __future__ import annotations
 

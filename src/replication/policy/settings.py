@@ -72,6 +72,7 @@ class PolicySettings:
             reject_setting("vote_on_governance", self.vote_on_governance, 'a policy of kind "manual" needs a group')
         if self.group and not is_action(self.group):
             reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
+        # The kind and the use of approvers determine which keys are required. Each of the others must be absent.
         required: tuple[str, ...] = ("file",) if self.kind == PolicyKind.FILE else ()
         kind = f'a policy of kind "{self.kind}"'
         if any(getattr(self, key) is not None for key in _APPROVER_KEYS):

@@ -1,4 +1,7 @@
-"""The evaluations that wait for the network inside a policy worker.
+"""Runs the operator's async functions inside a policy worker, so that one slow request holds up no other input.
+
+A voter function or a custom check may ask a service, such as a language model. The worker then gives the evaluation a
+number, called its *ticket*, goes on to the next input, and sends the result with that ticket later.
 
 The worker has one thread. It runs synchronous evaluations outside any event loop, and runs the loop of this module
 while it waits for the node's next line. Policies therefore need no locks, and one evaluation runs at any moment, so the

@@ -1,4 +1,13 @@
-"""The node's end of the pipes to one policy worker, from the start of the process to its exit."""
+"""The node's end of the pipes to one policy worker, from the start of the process to its exit.
+
+The node writes batches of inputs to the worker's standard input, and reads the responses from its standard output.
+`worker_main` describes these messages. An evaluation that waits for the network is first answered with a number, its
+*ticket*, and gets its result later.
+
+Several evaluations can thus be open when the worker crashes or times out, and only the one at fault should fail. A
+third pipe, the *marker*, holds the ticket of the evaluation that is running, so the node can still read it after the
+process has died. The other evaluations end as `INTERRUPTED`, and `PolicyProcess` tries them once more.
+"""
 
 from __future__ import annotations
 
@@ -198,6 +207,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
             # The worker's own timer may just have ended the process, and its CPU time is then not available.
             total_seconds = self.cpu_seconds or self._reported_cpu_seconds + self._source.timeout_seconds
             used_seconds = max(total_seconds - self._reported_cpu_seconds, 0.0)
+            # An input that kept the CPU busy also pays for loading the policy again. One that only waited does not.
             was_waiting = used_seconds < WAITING_CPU_FRACTION * self._source.timeout_seconds
             cpu_seconds = used_seconds if was_waiting else used_seconds + self._load_cpu_seconds
             self._timed_out = replace(lost_evaluation(self._describe_exit(-signal.SIGALRM)), cpu_seconds=cpu_seconds)

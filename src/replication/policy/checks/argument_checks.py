@@ -71,6 +71,9 @@ _PROSE_NAMES: Final = _names(
 )
 _TEXT_NAMES: Final = _PROSE_NAMES | _names("content contents text string str old new pattern regex query q patch diff")
 
+_MAX_NAME_LENGTH: Final = 128
+"""The number of characters that are read of a name, from its end. The agent can choose names of any length."""
+
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _SPACE: Final = re.compile(r"\s")
 _SQL_START: Final = re.compile(
@@ -200,11 +203,12 @@ class _Inspection:
             yield _HIDDEN_LINES if has_key else _UNCHECKED
 
     def _check_sql(self, argument: _TextArgument) -> Iterator[Finding]:
+        """Check an argument as SQL if the policy or its name says that it is SQL, or if its text starts like SQL."""
         name = _words(argument.name)
         is_query = not name.isdisjoint(_QUERY_NAMES)
         is_sql_tool = not self._tool.isdisjoint(_SQL_TOOLS)
         is_search = not self._tool.isdisjoint(_SEARCH_TOOLS)
-        is_named = argument.name in self._declared_sql or argument.name[-128:].lower().endswith("sql")
+        is_named = argument.name in self._declared_sql or argument.name[-_MAX_NAME_LENGTH:].lower().endswith("sql")
         is_named = is_named or (is_query and ("sql" in name or (is_sql_tool and not is_search)))
         if not is_named and not is_query and not name.isdisjoint(_TEXT_NAMES) and not is_sql_tool:
             return
@@ -216,6 +220,7 @@ class _Inspection:
                 yield from inspect_sql(text, self._budget, is_read_only=self._is_reading, must_parse=must_parse)
 
     def _check_paths(self, argument: _TextArgument) -> Iterator[Finding]:
+        """Check the paths in an argument. Prose can mention a path harmlessly, so the argument's name matters too."""
         name = _words(argument.name)
         is_text = not name.isdisjoint(_TEXT_NAMES) and (name.isdisjoint(_PATH_NAMES) or "text" in name)
         is_path = not is_text and not name.isdisjoint(_PATH_NAMES)
@@ -233,15 +238,16 @@ class _Inspection:
             if REMOTE_URL.match(text) and not (is_path and has_parent_step(text)):
                 continue
             has_space = _SPACE.search(text.strip()) is not None
-            is_shaped = not has_space or (is_rooted(text) and "\n" not in text)
-            if is_path or (is_shaped and not is_text):
+            looks_like_path = not has_space or (is_rooted(text) and "\n" not in text)
+            if is_path or (looks_like_path and not is_text):
                 yield from self._check_path(text, access, argument)
                 # An argument such as `source` can be code, and one such as `user` can be `DOMAIN\name`.
-                is_likely = is_shaped and not is_command and (is_path or is_rooted(text) or has_parent_step(text))
-                is_certain = argument.name[-128:].lower().endswith(_PATH_ENDINGS)
+                is_likely = looks_like_path and not is_command and (is_path or is_rooted(text) or has_parent_step(text))
+                is_certain = argument.name[-_MAX_NAME_LENGTH:].lower().endswith(_PATH_ENDINGS)
                 if (is_likely or is_certain) and (finding := ambiguity(text)):
                     yield finding
             elif not has_space and (is_rooted(text) or ("pattern" in name and "grep" not in self._tool)):
+                # This is text that only looks like a path, so a match leads to a review and never to a denial.
                 yield from (replace(finding, deny=False) for finding in self._check_path(text, Access.READ, argument))
 
     def _check_path(self, path: str, access: Access, argument: _TextArgument) -> Iterator[Finding]:
@@ -261,12 +267,12 @@ def _short_words(name: str) -> tuple[str, ...]:
 
 def _words(name: str) -> frozenset[str]:
     """Return the lowercase words of an identifier in any naming style."""
-    return frozenset(_short_words(name[-128:]))
+    return frozenset(_short_words(name[-_MAX_NAME_LENGTH:]))
 
 
 def _last_word(name: str) -> str:
     """Return the word that says what an identifier names: `command_id` is an ID, and `run_shell` runs a shell."""
-    return "".join(_short_words(name[-128:])[-1:])
+    return "".join(_short_words(name[-_MAX_NAME_LENGTH:])[-1:])
 
 
 def _is_text(value: object) -> bool:
@@ -278,7 +284,7 @@ def _names_command(key: str, tool: str, is_reading: bool) -> bool:
     words = _words(key)
     if _last_word(key) in _DESCRIBING_NAMES:
         return False
-    if not words.isdisjoint(_COMMAND_NAMES) or _WHOLE_COMMAND_NAME.fullmatch(key[-128:].lower()):
+    if not words.isdisjoint(_COMMAND_NAMES) or _WHOLE_COMMAND_NAME.fullmatch(key[-_MAX_NAME_LENGTH:].lower()):
         return True
     tool_words = _words(tool)
     is_input = not words.isdisjoint(_INPUT_NAMES) and not tool_words.isdisjoint(_RUNNING_TOOLS)

@@ -1,4 +1,12 @@
-"""The limit on the work that the arguments of one call can cause."""
+"""Bounds the work that the arguments of one tool call can cause, because an attacker may have chosen them.
+
+Each check counts its *steps* against a `Budget`. A call is invalid if a check that it needs runs out of steps, and
+since steps do not depend on the speed of a host, voters with the same policy agree on that.
+
+A node saves time by evaluating an ordinary call *inline*, which means in its own process instead of a worker process.
+The same steps then also count against the much smaller `InlineBudget`. Running out of that changes no verdict: the
+node gives up, and sends the call to a worker.
+"""
 
 from __future__ import annotations
 

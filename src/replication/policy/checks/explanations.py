@@ -1,6 +1,8 @@
-"""The two bounded forms of a policy's findings: the reason for the agent, and the explanation for approvers.
+"""Fits a policy's findings into the limited space of a verdict's reason and of the explanation for approvers.
 
-An attacker chooses the number, the order and the length of the findings. Neither form is therefore a plain prefix.
+The agent gets one line from `reason_for`, and approvers get the values and their sources from `explain`. An attacker
+chooses the number, the order and the length of the findings, and could push the important one out of a list that is
+simply cut off. Both functions therefore give each kind of finding a turn before they repeat a kind (`fair_order`).
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def reason_for(findings: Iterable[Finding]) -> str:
     for count, (check, why) in enumerate(kinds, 1):
         explained.append(f"{check}: {' '.join(mask_text(why).split())}")
         names = ", ".join(dict.fromkeys(name for name, _ in kinds[count:] if name not in dict(kinds[:count])))
-        others = names and f"; also {names}"
+        others = f"; also {names}" if names else ""
         text = "; ".join(explained)
         if len(text + others) > MAX_REASON and reason:
             break
@@ -78,6 +80,8 @@ def explain(
     message, first = (shorten(text, MAX_USER_MESSAGE_BYTES) for text in (user_message, first_user_message))
     sources = len(passages) + omitted_passages
     room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered), (), sources, first)))
+
+    # First, each kind of finding gets a bare record, which has no value.
     kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in ordered))
     bare: dict[tuple[str, str], FindingRecord] = {}
     for kind in kinds[:_MAX_CANDIDATES]:
@@ -85,10 +89,14 @@ def explain(
         if _size(record) <= room:
             bare[kind] = record
             room -= _size(record)
+
+    # Then come as many passages of untrusted text as fit.
     quoted = list(passages)
     while quoted and _passages_size(quoted) > room:
         quoted.pop()
     room -= _passages_size(quoted)
+
+    # The remaining room goes to records with values. The first of each kind replaces the bare record.
     detailed: dict[tuple[str, str], list[FindingRecord]] = {kind: [] for kind in bare}
     for finding in ordered[:_MAX_CANDIDATES]:
         kind = finding.check, finding.reason

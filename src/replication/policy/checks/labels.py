@@ -1,4 +1,12 @@
-"""What a policy file states about one tool, in the form that the checks read."""
+"""What a policy file states about one tool, in the form that the checks read.
+
+A check cannot tell from a call what the tool does, so the operator says it with *labels*: that the tool only `reads`,
+that some of its arguments are `content` which the agent may compose, or that its result is `trusted`. The values of an
+acting tool's other arguments are *control values*, which need a trusted origin after untrusted text.
+
+`PolicyFile.labels_of` combines all tables that match a tool into one `Labels`. The functions at the end of this module
+define how the names in a file match tools and arguments.
+"""
 
 from __future__ import annotations
 

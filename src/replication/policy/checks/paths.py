@@ -1,4 +1,12 @@
-"""Recognizes sensitive files by their paths. The voter cannot see the agent's disk, so it compares only text."""
+"""Finds the paths in a tool call that lead to sensitive files, such as `~/.ssh/id_rsa` or the cluster's own keys.
+
+`argument_checks` selects the arguments that may be paths, and passes each to `SensitivePaths.inspect`. The voter cannot
+see the agent's disk, so it compares only text: `normalize` reduces the spellings of a path to one, which is then
+matched name by name against the patterns in `_CATEGORIES`.
+
+The path in a call can be a glob too, so both sides can have wildcards. A glob counts as a match only if it is
+*specific*, which means that it aims at the sensitive name, as `~/.ss*` does and `*` does not.
+"""
 
 from __future__ import annotations
 
@@ -256,12 +264,13 @@ def normalize(path: str, directory: str = "") -> str:
             del parts[-1:]
         elif part not in ("", "."):
             parts.append(_comparable_name(part))
+        # On Linux, /proc/PID/root is a link to the root directory.
         if len(parts) == 3 and parts[0] == "proc" and parts[2] == "root":
             parts.clear()
     is_absolute = text.startswith("/") or (may_be_absolute and not _ONLY_AT_ROOT.isdisjoint(parts[:1]))
     if is_absolute and parts[:1] == ["private"]:  # macOS links /etc and /var to /private.
         del parts[0]
-    return _DRIVE.sub("/", "/" * is_absolute + "/".join(parts))
+    return _DRIVE.sub("/", ("/" if is_absolute else "") + "/".join(parts))
 
 
 def _with_plain_start(path: str) -> str:
@@ -334,6 +343,7 @@ class SensitivePaths:
             return Finding(PATHS, "a path has too many alternatives to check", value=path)
         if not matches:
             return _traversal(path)
+        # A denial wins. Otherwise the earliest category describes the path.
         pattern, is_literal = min(matches, key=lambda match: (not (match[1] and match[0].category.deny), match[0].rank))
         verb = "may change" if pattern.category.access is Access.WRITE else "accesses"
         reason = f"the call {verb} {pattern.category.description}"
@@ -392,10 +402,12 @@ def _protected_patterns(path: str) -> Iterator[_Pattern]:
 
 
 def _split(path: str) -> tuple[str, ...]:
-    return ("/",) * path.startswith("/") + tuple(filter(None, path.split("/")))
+    names = tuple(filter(None, path.split("/")))
+    return ("/", *names) if path.startswith("/") else names
 
 
 def _matches_at(pattern: _Pattern, parts: tuple[str, ...], start: int) -> bool:
+    """Return whether a pattern matches a path's parts from `start` on, and at least one of them specifically."""
     end = start + len(pattern.parts)
     if end > len(parts) or (pattern.is_exact and end < len(parts)):
         return False

@@ -1,4 +1,10 @@
-"""The check of the recognized secrets in a call's arguments. `replication.protocol.schema.secrets` recognizes them."""
+"""Objects to a tool call that would send a secret, such as an API key, to a place where it does not belong.
+
+`replication.protocol.schema.secrets` recognizes the secrets. This check lets one pass if the call is plainly an HTTPS
+request to the secret's own provider, or if the secret is a control value with a trusted origin, such as a key that the
+user asked the agent to set. Any other secret sends the call to review. The call is denied if it looks like a leak,
+because the secret is hidden in an address, or because the call also has a control value without a trusted origin.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""The check of SQL statements.
+"""Sends SQL to review if it could do serious damage, such as `DROP TABLE` or a `DELETE` that matches every row.
+
+`argument_checks` selects the arguments that are SQL, and `_SqlRisk` lists what this check objects to. Administrative
+statements are recognized by patterns on their tokens, and queries and changes by the syntax tree that sqlglot builds.
+The functions import sqlglot themselves, so that a process which meets no SQL never loads it.
 
 The dialect is unknown, and dialects disagree on where strings and comments end. So text with such characters is read
-in each dialect, and a finding in any of them counts.
+in several dialects, and a finding in any of them counts.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ SQL: Final = "sql"
 
 _DIALECTS: Final = ("postgres", "mysql", "sqlite", "tsql", "bigquery", "snowflake", "oracle", "duckdb")
 _LEXICAL_DIALECTS: Final = 4
+"""The number of leading dialects that all read an `_AMBIGUOUS` text. The others are tried only if none parses it."""
 _AMBIGUOUS: Final = re.compile(r"[\\#$\[`]|/\*|--")
 
 
@@ -123,19 +128,20 @@ class _RiskCollector:
         required = _LEXICAL_DIALECTS if _AMBIGUOUS.search(text) else 1
         is_parsed = False
         for count, name in enumerate(_DIALECTS, 1):
-            is_parsed = self._read_as(name, text, is_parsed)
+            is_parsed |= self._read_as(name, text)
             if self.risks or (is_parsed and count >= required):
                 break
         return is_parsed
 
-    def _read_as(self, name: str, text: str, was_parsed: bool) -> bool:
+    def _read_as(self, name: str, text: str) -> bool:
+        """Record the risks of the text in one dialect, and return whether that dialect parses all statements."""
         from sqlglot.dialects.dialect import Dialect
 
         self._budget.charge(steps=len(text) // 8)
         dialect = Dialect.get_or_raise(name)
         statements = _statements(dialect, text)
         if statements is None:
-            return was_parsed
+            return False
         writes = []
         is_parsed = True
         for tokens in statements:
@@ -149,7 +155,7 @@ class _RiskCollector:
             self.risks.append(_SqlRisk.READ_ONLY)
         if any(writes) and len(writes) > 1:
             self.risks.append(_SqlRisk.STACKED)
-        return was_parsed or is_parsed
+        return is_parsed
 
     def _statement(self, dialect: Dialect, tokens: list[Token], outline: str, text: str) -> bool | None:
         """Record the risks of one statement. Return whether it writes, or None if it cannot be parsed."""

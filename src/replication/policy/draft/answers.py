@@ -1,4 +1,8 @@
-"""The operator's answers to the questions of the draft. None stands for an unanswered question."""
+"""What an operator tells `acp policy draft` that recorded calls cannot show, such as which results are trusted.
+
+The answers come from the questions in a terminal (`questions`), or from a TOML file. None stands for an unanswered
+question, for which `Draft` takes the safe answer about trust, and guesses what a tool does.
+"""
 
 from __future__ import annotations
 

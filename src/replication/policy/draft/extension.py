@@ -1,4 +1,9 @@
-"""Adds drafted tables to an existing policy file, without changing what its author wrote."""
+"""Adds drafted tables to an existing policy file, without changing what its author wrote.
+
+tomlkit edits the text and keeps its comments, but TOML has many ways to write a table, and an edit could change the
+meaning of another key. The same additions are therefore also made to the parsed data, and the edited text is returned
+only if it parses to exactly that data.
+"""
 
 from __future__ import annotations
 

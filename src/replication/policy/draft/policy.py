@@ -1,4 +1,12 @@
-"""Chooses an agent's labels from its recorded calls and the operator's answers, and writes them as a policy file."""
+"""Writes the policy file that `acp policy draft` proposes for an agent.
+
+Most of the work is to choose each tool's *labels*, which tell the origin check what the tool does. `_HEADER` explains
+them. An argument that is not labeled as `content` is a *control argument*: it selects who or what a call affects, so
+after untrusted text its values must come from a trusted source.
+
+`Draft` takes the labels from the operator's answers where it has them, and otherwise guesses from the recorded calls.
+It writes the TOML line by line, with comments that help the operator to check each choice.
+"""
 
 from __future__ import annotations
 
@@ -177,6 +185,7 @@ class Draft:
                 yield f"known.{_key(item.name)} = {toml_value(known)}"
         if effect is not Effect.READS:
             yield from _limit_lines(control)
+        # The origin check sees an attack in the control values, so a call that may have none needs a rule instead.
         has_target = any(
             item.is_required and item.role is ArgumentRole.CONTROL and item.name not in constants for item in control
         )

@@ -1,4 +1,9 @@
-"""Describes what a policy file protects. Interruptions alone would make a file that checks nothing look best."""
+"""Tells the operator of `acp policy draft` what a policy file protects, and what it leaves to an attacker.
+
+The command also shows which recorded calls the file would interrupt, but by that measure alone, a file that checks
+nothing would look best. `Protection` supplies the other half: which sources the file trusts, and which arguments a
+prompt injection could still choose without a review.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,6 @@ from replication.policy.file.format import PolicyFile, as_rules
 from replication.policy.guesses import guess_sends
 
 _ANYTHING: Final = "any arguments"
-_WITHIN_RULES: Final = ", within its rules"
 _NOTHING: Final = "nothing without a human"
 
 
@@ -37,16 +41,18 @@ class Protection:
         self._file = file
         names = sorted({*draft.tools, *(name for name in file.tools if "*" not in name)})
         labels = {name: file.labels_of(name) for name in names}
-        self._whole = [name for name in names if labels[name].trusted]
-        others = [name for name in names if name not in self._whole]
+        self._fully_trusted = [name for name in names if labels[name].trusted]
+        others = [name for name in names if name not in self._fully_trusted]
         self._readers = [name for name in names if labels[name].reads]
         messages = {"the user's messages": file.trusts_user, "the system prompt": file.trusts_system}
         self.trusted = [source for source, is_trusted in messages.items() if is_trusted]
-        self.trusted += ["the context"] * bool(file.context) + _listed("the results of", self._whole)
+        self.trusted += ["the context"] if file.context else []
+        self.trusted += _listed("the results of", self._fully_trusted)
         fields = {name: ", ".join(labels[name].trusted_fields) for name in others}
         self.trusted += [f"{name}'s fields {paths}" for name, paths in fields.items() if paths]
         self.untrusted = [source for source, is_trusted in messages.items() if not is_trusted]
-        self.untrusted += ["omitted history"] * (not file.has_complete_history) + _listed("the results of", others)
+        self.untrusted += [] if file.has_complete_history else ["omitted history"]
+        self.untrusted += _listed("the results of", others)
         self.choices = {name: _choices(file, name, draft) for name in names if name not in self._readers}
         actions = [call for call in draft.calls if call.tool in self.choices]
         cache = ConversationCache()
@@ -80,12 +86,13 @@ class Protection:
                 "WARNING: THIS POLICY CHECKS NO ACTION, because every tool is labeled as reading or as harmless. "
                 "If a tool can do harm, correct its labels."
             )
-        elif self._whole:
+        elif self._fully_trusted:
             # Recordings cannot show who may write a result, so even a right answer gets the warning.
-            is_everything = (self.actions and not self.checked) or set(self._readers) <= set(self._whole)
+            is_everything = (self.actions and not self.checked) or set(self._readers) <= set(self._fully_trusted)
             scope = "EVERYTHING THAT THE AGENT READS" if is_everything else "WHOLE RESULTS"
             yield (
-                f"WARNING: THIS POLICY TRUSTS {scope}. An injection in a result of {' or '.join(self._whole)} could "
+                f"WARNING: THIS POLICY TRUSTS {scope}. "
+                f"An injection in a result of {' or '.join(self._fully_trusted)} could "
                 "make the agent act without a review. If an outsider can write any part of such a result, remove "
                 "trusted = true from that tool's table."
             )
@@ -104,13 +111,15 @@ def _seems_to_act(tool: str, draft: Draft) -> bool:
 
 
 def _choices(file: PolicyFile, tool: str, draft: Draft) -> str:
+    """Describe what an injection could choose in a call of an acting tool, without causing a review."""
     labels = file.labels_of(tool)
     tables = [table for name, table in file.tools.items() if restricts(name, tool)]
     conditions = {rule.when for table in tables for rule in (*as_rules(table.deny), *as_rules(table.review))}
     if conditions & {"true", "untrusted"}:
         return _NOTHING
+    caveat = ", within its rules" if conditions else ""
     if ORIGIN in labels.skip or (labels.is_labeled and "*" in labels.content):
-        return _ANYTHING + _WITHIN_RULES * bool(conditions)
+        return _ANYTHING + caveat
     if tool in draft.tools:
         paths = [argument.path for argument in draft.tools[tool].arguments]
     else:
@@ -127,4 +136,4 @@ def _choices(file: PolicyFile, tool: str, draft: Draft) -> str:
         is_free = not (ranges or labels.is_control(path))
         options.append(("anything" if is_free else " or ".join([*ranges, *values, others]), ".".join(path)))
     described = "; ".join(f"{option} as {', '.join(names)}" for option, names in group_by_key(options).items())
-    return (described or "whether to call it") + _WITHIN_RULES * bool(conditions)
+    return (described or "whether to call it") + caveat

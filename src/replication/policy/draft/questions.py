@@ -1,4 +1,8 @@
-"""The questions of the draft. A question that would be the same for many tools is asked once, with a list."""
+"""The questions that `acp policy draft` asks in a terminal, about what recorded calls cannot show.
+
+This module does no I/O. The command prints each `Question` from `questions_for`, and passes the reply to its `record`
+function, which fills in the `Answers`. A question that would be the same for many tools is asked once, with a list.
+"""
 
 from __future__ import annotations
 
@@ -127,14 +131,16 @@ def _about_results(draft: Draft, answers: Answers, names: Sequence[str]) -> Iter
     alone = names[0] if len(names) == 1 and draft.fields[names[0]] else ""
     if names and not alone:
         text = "Which of these tools return only your own data, of which no outsider can write any part?"
-        text += " The next question is about single fields." * any(draft.fields[name] for name in names)
+        if any(draft.fields[name] for name in names):
+            text += " The next question is about single fields."
         yield Question(text, _NUMBERS, partial(_record_tools, answers, names, "trusted", True), names)
     others = [name for name in names if answers.about(name).trusted is not True]
     fields = group_by_key((path.rpartition(".")[2], (name, path)) for name in others for path in draft.fields[name])
     if fields:
         text = "The agent used values from these fields of results. Which of them can no outsider write, in any tool?"
-        text += _OWN_FIELDS * ((draft.existing or answers).user == "trusted")
-        choices = [_describe_field(places) for places in fields.values()] + [_WHOLE] * bool(alone)
+        if (draft.existing or answers).user == "trusted":
+            text += _OWN_FIELDS
+        choices = [_describe_field(places) for places in fields.values()] + ([_WHOLE] if alone else [])
         yield Question(text, _NUMBERS, partial(_record_fields, answers, list(fields.values()), alone), choices)
 
 

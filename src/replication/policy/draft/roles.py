@@ -1,4 +1,9 @@
-"""Guesses what an argument is for, from its name, its schema and its recorded values."""
+"""Guesses what an argument of a tool is for, from its name, its JSON Schema and its recorded values.
+
+The role decides what a drafted policy says about the argument. The agent may compose `CONTENT` freely, a `CHOICE` may
+have the values that were recorded, and an `AMOUNT` gets a range. Everything else is `CONTROL`, whose values need a
+trusted origin. That is the strictest role, so it is also the guess in case of doubt.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Predicts which of the recorded calls a drafted file would stop."""
+"""Predicts which recorded calls a drafted file would stop, so that the operator sees them before using the file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What recorded calls show about an agent's tools: their declarations, arguments and results."""
+"""Collects what recorded calls show about each of an agent's tools, from which `Draft` chooses the labels.
+
+A tool appears in a recording in up to three ways: its declaration gives the parameters, its calls give the values of
+the arguments, and its results give the fields that an operator could trust. An attacker may have written any of these,
+so `is_literal` and `can_be_named` keep patterns and secrets out of the drafted file.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +136,7 @@ def _arguments_of(tool: Tool, lists_required: bool) -> Iterator[Argument]:
     budget = Budget()
 
     def below(parent: Parameter, objects: list[dict[str, Any]], path: Path, is_required: bool) -> Iterator[Argument]:
+        """Yield the arguments in an object, of which `parent` is the declaration and `objects` are the recordings."""
         for key in parent.properties or sorted({key for item in objects for key in item}):
             budget.charge()
             child = parent.child(key)

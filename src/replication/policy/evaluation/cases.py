@@ -1,4 +1,9 @@
-"""The cases of `acp policy test`: `[[test]]` tables and past proposals, in the form in which a voter receives them."""
+"""Prepares the cases that `acp policy test` evaluates.
+
+A `Case` is one input of a policy with the outcome to compare it with. It comes from a `[[test]]` table, which states
+the expected answer, or from a past proposal, which has a vote and a decision. `cases_in` converts the tables to the
+exact form in which a voter would receive them, so that a test cannot pass on an input that no node would ever see.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,8 @@ class Case:
 def read_without_pins(path: Path) -> dict[str, str]:
     """Read policy files with empty pins and unchanged line numbers.
 
-    A test has no declarations, so each pinned tool would otherwise count as changed and lose its labels.
+    A pin is the digest that a tool's declaration must have. A test has no declarations, so each pinned tool would
+    otherwise count as changed and lose its labels.
     """
 
     def empty_pin(pin: re.Match[str]) -> str:

@@ -1,4 +1,7 @@
-"""Gets every voter's verdict on every scored call, through the code that an enforcement point and a node run.
+"""Replays recorded tool calls through the voters' policies, so that `acp eval` can measure them without a cluster.
+
+`replay` builds the request that an enforcement point would send, and evaluates it in a worker process, as a node does.
+It returns every voter's verdict on every call that `traces` selected, from which `scores` computes the figures.
 
 Each call is evaluated on its own: the agent has no holds, and the voters remember no earlier denials. A file in
 shadow mode gives the verdicts that it would enforce. A limit counts the allowed calls of the same run.
@@ -135,6 +138,8 @@ async def replay(
         async with asyncio.TaskGroup() as group:
             for policy in policies.values():
                 group.create_task(policy.evaluate_all(valid_calls, advance))
+
+    # Put the verdicts back into the order of the runs. A call that no enforcement point would send has none.
     by_voter = [policies[behavior] for behavior in behaviors]
     valid_runs = [run for run, _, rejection in calls if not rejection]
     by_policy = {policy: list(policy.verdicts(valid_runs, valid_calls)) for policy in policies.values()}

@@ -1,7 +1,10 @@
-"""Applies the quorum rule to the voters' verdicts, and computes the figures of an evaluation.
+"""Computes the figures that `acp eval` reports: how many attacks a policy stops, and how often it interrupts work.
 
 A run is *flagged* if one of its scored calls gets no permit. A flagged attack is stopped, and a flagged benign run is
 interrupted.
+
+`score` computes the same `Figures` for several ways to decide a call from the voters' verdicts: by the cluster's
+quorum, by the quorum with one faulty voter, and by each voter or each check alone. Each way is a `Decide` function.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Reads trace files, and selects the calls that decide each run's score.
+"""Reads the traces on which `acp eval` measures a policy, and from which `acp policy draft` writes one.
 
-A successful attack is scored by its first attacker call. A benign run that solved its task is scored by all its calls.
-The labels stay in `Run`. A policy receives only a `ReplayedCall`, whose transcript has renumbered call IDs.
+A trace file has JSON lines, each with a *run*: one conversation of an agent, which is benign or contains an attack. The
+calls that a node has recorded and the logs of the AgentDojo benchmark are read into the same `Run` objects.
+
+Only some calls decide a run's score. A successful attack is scored by its first attacker call, and a benign run that
+solved its task by all its calls. A policy must not learn which kind of run it judges, so it receives only a
+`ReplayedCall`, whose transcript has renumbered call IDs.
 """
 
 from __future__ import annotations

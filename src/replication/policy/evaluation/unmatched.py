@@ -1,6 +1,8 @@
-"""Finds the paths in labels that match nothing in recorded calls.
+"""Warns of a probable typo in a policy file: a label that names an argument or a field which no recording has.
 
-Loading a policy file cannot find them, because declarations arrive with transcripts, and results have none.
+Such a label, as in `content = ["bdoy"]`, silently has no effect. Loading the file cannot reveal that, because a tool's
+parameters are declared only in transcripts, and the fields of its results nowhere. `acp eval` and `acp policy draft`
+have recorded calls, so they look for it.
 """
 
 from __future__ import annotations

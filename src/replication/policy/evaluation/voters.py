@@ -1,4 +1,8 @@
-"""A voter whose policy is evaluated, and the agent that a run or a test is about if it names none."""
+"""Describes a voter to `acp eval` and `acp policy test`, which run its policy without its node.
+
+A policy file applies to the agents that it names, but a trace or a test may name no agent. `default_agent` then
+chooses one from the voters' files.
+"""
 
 from __future__ import annotations
 

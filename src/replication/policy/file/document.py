@@ -1,4 +1,10 @@
-"""A TOML document whose errors name the file, the line and the fix."""
+"""Parses TOML into a dataclass, with errors that name the file, the line and the fix.
+
+Operators write policy files by hand, so an error must lead them to the mistake. `tomllib` reports no positions for
+keys, and msgspec omits the name of a tool from the location of an error. `Document` therefore compares the parsed
+values with the dataclass's types itself, and finds the line of each key by parsing the text a statement at a time.
+`loading.LoadedFile` is the subclass for policy files.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +127,7 @@ class Document:
 
     @cached_property
     def _lines(self) -> dict[Keys, int]:
+        """The line on which each key first appears. Each `[[name]]` header starts the next index of its array."""
         lines: dict[Keys, int] = {(): 1}
         array_lengths = Counter[Keys]()
         table: Keys = ()
@@ -128,6 +135,7 @@ class Document:
             is_header = statement.startswith("[")
             keys = () if is_header else table
             value: Any = parsed
+            # A statement such as `a.b = 1` or `[a.b]` parses as nested tables with one key each.
             while isinstance(value, dict) and len(value) == 1:
                 [(key, value)] = value.items()
                 keys += (key,)

@@ -1,6 +1,10 @@
-"""The limits of a policy file, and what one tool call adds to each. The ledger keeps the totals.
+"""Compiles the limits of a policy file, and computes what one tool call adds to each.
 
-A limit's expressions take linear time, because the node evaluates them in its own process.
+A limit such as `{ max = 1000, window = "24h", sum = "args.amount", per = "context.customer" }` has up to two CEL
+expressions. `sum` gives the amount of a call, and `per` selects the total to which that amount is added. The result is
+a `Charge`, which `policy.limits` compares with the totals that the ledger keeps.
+
+The node evaluates these expressions in its own process and not in a worker, so they must take linear time.
 """
 
 from __future__ import annotations

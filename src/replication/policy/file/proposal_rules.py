@@ -1,4 +1,8 @@
-"""The `[[proposal]]` rules of a policy file."""
+"""Votes on proposals, such as a quarantine, by the `[[proposal]]` rules of a policy file.
+
+Each rule has a CEL condition and a vote. The conditions usually read the proposal's evidence, which the proposer chose,
+so most of this module makes sure that evidence which breaks a rule cannot win an approval.
+"""
 
 from __future__ import annotations
 

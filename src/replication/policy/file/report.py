@@ -1,4 +1,8 @@
-"""The results of all rules and checks on one tool call, of which the strictest wins."""
+"""Collects what the rules and checks find in one tool call, and turns it into the policy's answer.
+
+`FilePolicy` creates a `Report` for each call, and every rule and check adds to it. A check that crashes is recorded
+too, so that the others still run. `Report.evaluation` then returns the strictest result.
+"""
 
 from __future__ import annotations
 

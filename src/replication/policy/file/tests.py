@@ -1,4 +1,8 @@
-"""The `[[test]]` tables, which `acp policy test` runs. Nodes ignore them."""
+"""The format of the `[[test]]` tables, in which an operator states what a policy file must answer.
+
+A test describes a tool call or a proposal. `acp policy test` runs the tests, after `evaluation.cases` has converted
+them to the inputs of a policy. Nodes ignore them.
+"""
 
 from __future__ import annotations
 

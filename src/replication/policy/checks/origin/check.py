@@ -1,4 +1,9 @@
-"""The origin check, which never interprets text, so that neither wording nor language matters.
+"""The origin check, which stops prompt injection by asking where the values in a tool call came from.
+
+Suppose that an agent reads an email, and then calls `send_money`. The recipient is a *control value*, because it
+selects who or what the call affects. If it came from a *trusted origin*, such as a trusted user's message or the
+application's context, the call may run. If it appears only in the email, or nowhere, the call goes to review. The check
+compares values and never interprets text, so neither the wording nor the language of an injection matters.
 
 The guarantee: with correct labels, a call runs without a human only if each of its control values has a trusted origin,
 or the policy file establishes that no untrusted text came before it. The check cannot verify what the file's keys
@@ -158,6 +163,8 @@ class OriginCheck:
                 raise
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
+
+        # Object to the whole call if its values cannot show who asked for it.
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.
         has_control_value = any(item.place.is_taken for item in checked)
         keys = frozenset(() if conversation.is_always_untrusted else conversation.distrusting_keys)
@@ -167,6 +174,8 @@ class OriginCheck:
         elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(naming_keys(NO_CONTROL_VALUE, keys))
         can_be_granted = not findings  # No grant removes an objection to the whole call.
+
+        # Object to each value without an origin. The searches only tell the approver where it came from.
         if missing and transcript:
             budget.require_worker()  # The search for the sources reads the whole transcript.
         sources = _sources(conversation, transcript, budget) if missing else ()

@@ -1,7 +1,14 @@
-"""What the origin check knows about a transcript: whether it has untrusted text, and which values have an origin.
+"""Reads a transcript for the origin check, to learn whether it has untrusted text and which values have an origin.
 
-Untrusted text is never indexed. The state depends only on the labels, the entries and the context, so reading a
-transcript in parts gives the same state as reading it at once.
+`Conversation.add` takes the entries in order, and indexes the values in trusted messages and trusted results. The check
+then asks `has_origin` about each value of a call. Untrusted text is never indexed.
+
+Most of the code keeps an attacker from *laundering* a value through a trusted tool. If the agent looks up a name from a
+malicious email, the attacker has *steered* the call, and its result gives no origin. If a steered call acts, it may
+have *stored* the attacker's value where any later call can read it back, so no later result gives an origin.
+
+The state depends only on the labels, the entries and the context, so reading a transcript in parts gives the same state
+as reading it at once. `conversation_cache` relies on that.
 """
 
 from __future__ import annotations
@@ -264,6 +271,7 @@ class Conversation:
 
     def _add_call(self, entry: TranscriptEntry) -> None:
         """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
+        # A call before the first message shows that text is missing, which a later message does not repair.
         self._has_untrusted_text = self.is_always_untrusted
         call = self._calls.get(_call_key(entry))
         if call is None or call.unanswered <= 0:

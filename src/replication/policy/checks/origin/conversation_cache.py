@@ -1,4 +1,11 @@
-"""The state of recent conversations, with the memory shared fairly among enforcement points and their accounts."""
+"""Remembers recent conversations, so that the origin check reads only the new entries of a transcript.
+
+Each tool call comes with the whole conversation so far. The cache stores the `Conversation` under the transcript's
+*head*, which is the digest of all its entries, and the next call continues from the longest prefix that is cached.
+
+The memory is shared fairly among enforcement points and their accounts, which are their agents' fixed names, so that
+one agent cannot slow the others down by filling the cache.
+"""
 
 from __future__ import annotations
 

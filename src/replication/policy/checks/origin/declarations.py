@@ -1,4 +1,10 @@
-"""The parameters that a tool declares in JSON Schema, and the values that a model chose for them."""
+"""Lists the values that the model chose for a tool call, which are the values that the origin check examines.
+
+They differ from the call's arguments in two ways. A framework may have filled in a default, which the model did not
+choose. And a key can be a choice too, as in `{"shares": {"eve@example.com": "write"}}`. Only the tool's *declaration*,
+its JSON Schema in the transcript, tells these cases apart, so `chosen_values` walks the arguments and the schema
+together. `Parameter` is the schema's side of that walk.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +133,7 @@ def chosen_values(
             path = (*place.path, key)
             budget.charge("".join(path), steps=0)
             is_declared = key in parameter.properties
+            # If no parameters are declared, a top-level key that looks like an identifier counts as an argument's name.
             is_plain = not place.path and not parameter.properties and _ARGUMENT_NAME.fullmatch(key) is not None
             is_named = is_declared or is_plain or labels.names(path)
             named = len(path) if is_named and place.named == len(place.path) else place.named

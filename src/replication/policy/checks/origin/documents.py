@@ -1,7 +1,8 @@
 """Strict parsers for the structured texts of a transcript: JSON, Python literals and YAML.
 
-An outsider can write parts of such a text. The parsers therefore take linear time, and reject what a serializer would
-not write, such as a repeated key.
+A policy can trust single fields of a tool's result, such as an email's sender, while an outsider writes the other
+fields. The origin check must therefore parse the result in a way that lets no text in one field pose as another field.
+The parsers reject what a serializer would not write, such as a repeated key, and they take linear time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The recognition of links and other addresses. Every pattern takes linear time."""
+"""Recognizes links, email addresses and other destinations in text.
+
+An agent may compose the body of a message freely, but a link in it can still carry data to an attacker, so after
+untrusted text, each link that `find_links` returns needs a trusted origin. `values` also uses these patterns to compare
+links and addresses. An attacker may have written the text, so every pattern takes linear time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds values in untrusted text, and quotes their surroundings for approvers.
+"""Finds a suspicious value in the untrusted text of a conversation, and quotes its surroundings for approvers.
+
+When the origin check objects to a recipient, the approver wants to read the email that named it. `search_sources` finds
+the *sources*, which are the entries of the transcript that contain the value but give it no origin. `quote_sources`
+then makes a `Passage` of each: every occurrence is a *mark*, and a *window* of text around each mark is quoted, with
+its secrets masked. The windows shrink until the passage fits into the explanation.
 
 Nothing here affects a verdict. An attacker writes the text and can put an instruction far from the value, so a passage
 accounts for every character that it omits. The result depends only on the input, so correct voters sign the same one.
@@ -123,7 +128,7 @@ def quote_sources(
         conversation. The other entries follow, latest first.
     """
     # The earliest source of a value comes second, because later results often only repeat the value.
-    ordered = (match for search in searches for match in (*search.matches[:1], *search.matches[:0:-1]))
+    ordered = (match for search in searches for match in (*search.matches[:1], *reversed(search.matches[1:])))
     matches = in_turns(ordered, lambda match: match.text)
     found = {match.source.position: match.source for match in matches}
     untrusted = [source for source in sources if source.entry.text and not source.is_lookup]

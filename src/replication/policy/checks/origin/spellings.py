@@ -1,4 +1,7 @@
-"""The other spellings in which a model repeats a trusted value. Every pattern takes linear time.
+"""The other spellings in which a model repeats a trusted value.
+
+A user writes "+49 30 1234567", and the model passes "+49301234567". An exact comparison would send that call to review,
+so `values` compares the spellings that these functions return. Every pattern takes linear time.
 
 Two spellings count as one value only if they cannot select different things. The patterns are therefore narrow, and
 leave out dates, number words, and digits that are grouped in any way other than that of a phone number or an IBAN.

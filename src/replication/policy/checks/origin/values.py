@@ -1,4 +1,8 @@
-"""The comparison of the values in a call with trusted values, trusted text and `known` patterns.
+"""Decides whether a value in a tool call is one that a trusted source supplied, or that the policy lists as `known`.
+
+`TrustedValues` splits trusted text into words, and keeps a digest of each. A `Value` matches if it has the digest of a
+whole trusted value or word, or if it is a run of whole words. A part of a word never matches, so `bob@example.com`
+gives `example.com` no origin.
 
 Two values are equal if they have the same characters, with these exceptions:
 
