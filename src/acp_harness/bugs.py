@@ -306,7 +306,7 @@ BUGS: Final = (
          (_MESSAGES, "if height - 1 != self.height:\n            return height - 1 > self.height\n        return", "return True or"),
          (_REPLICA, "if self.height > floor.height or floor.block is None:", "if True:")),
     _bug("floor-from-own-certificate", "a replica takes the floor from its own timeout certificate instead of the coordinator's", "selective",
-         (_REPLICA, "self._view = _View(view, justification)", "self._view = _View(view, justification, justification.floor if justification else None)")),
+         (_REPLICA, "_View(view, justification, cause=cause)", "_View(view, justification, justification.floor if justification else None, cause=cause)")),
     _bug("view-change-drops-lock", "a replica drops its lock when it enters a view", TWINS,
          (_REPLICA, "self._safety.enter(justification)", "self._safety.enter(justification); self._safety._change(lock=None)")),
     # Restarts and disks.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 
+from replication._util.turns import in_turns
 from replication.consensus.model import VOTE_VALUES, VoteValue
 from replication.consensus.rules import Poll
 from replication.protocol.ledger.governance import poll_for
@@ -64,19 +64,9 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
     batch_by_author = {command.author: command for command in reversed(batches)}
     chosen_commands = (
         *proofs,
-        *_round_robin(ready),
+        *in_turns(ready, lambda command: command.author),
         *reversed(batch_by_author.values()),
-        *_round_robin(ballots_on_new),
+        *in_turns(ballots_on_new, lambda command: command.author),
     )
     early = tuple(command for command, _, has_effect in ballots if not has_effect)
     return Selection(chosen_commands, is_complete, tuple(void), tuple(idle), early)
-
-
-def _round_robin(commands: Iterable[Command]) -> list[Command]:
-    """Order commands round-robin by author: each author's first command, then each author's second, and so on."""
-    turns: Counter[str] = Counter()
-    ranked = []
-    for command in commands:
-        ranked.append((turns[command.author], command))
-        turns[command.author] += 1
-    return [command for _, command in sorted(ranked, key=lambda item: item[0])]

@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from replication._util.grouping import group_by_key
 from replication.protocol.ordering.messages import TimeoutMessage
 from replication.protocol.schema.blocks import Suspect
 from replication.protocol.schema.epochs import Epoch
@@ -355,9 +356,6 @@ class Pacemaker:
 
         Views below `at_least` are ignored.
         """
-        by_view: dict[int, list[TimeoutMessage]] = {}
-        for report in self._timeouts.values():
-            if report.view >= at_least:
-                by_view.setdefault(report.view, []).append(report)
+        by_view = group_by_key((report.view, report) for report in self._timeouts.values() if report.view >= at_least)
         complete = [view for view, reports in by_view.items() if len(reports) >= self._epoch.quorum]
         return by_view[max(complete)] if complete else None

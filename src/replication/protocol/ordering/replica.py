@@ -365,16 +365,6 @@ class Replica(Generic[E_]):
         return self._freshness.certificate(self.head)
 
     @property
-    def timeout_scale(self) -> float:
-        """The factor by which the base timeouts are currently multiplied (§7)."""
-        return self.pacemaker.timeout_scale
-
-    @property
-    def busy_timeout_ms(self) -> int:
-        """The time that the coordinator may take to commit a command or block before this replica suspects it (§5)."""
-        return self.pacemaker.busy_timeout_ms
-
-    @property
     def grace_ms(self) -> int:
         """The time that a voter waits for more items to add to its batch or ballot (§8)."""
         return grace_ms(self.pacemaker.last_block_ms, self._settings.heartbeat_ms)
@@ -1238,8 +1228,7 @@ class Replica(Generic[E_]):
         Return False if applying them ended the epoch.
         """
         check_timeout_certificate(justification, self._cluster, self.epoch, self._base_height)
-        for timeout in justification.timeouts:
-            self._observe(timeout)
+        self._observe(*justification.timeouts)
         epoch = self.epoch
         self._learn_from_proofs(justification.highest.signer, justification.committed, justification.lock)
         return self.epoch is epoch
@@ -1271,8 +1260,7 @@ class Replica(Generic[E_]):
             else self._view.complaint or "other voters gave up on the coordinator"
         )
         cause = cause.replace("the coordinator", self.coordinator)  # A reader could think of the new coordinator.
-        self._view = _View(view, justification)
-        self._view.cause = cause
+        self._view = _View(view, justification, cause=cause)
         self._begin_round()
         self._safety.enter(justification)
         self.pacemaker.enter_view(self._now_ms, self.coordinator)
@@ -1438,8 +1426,7 @@ class Replica(Generic[E_]):
             if certificate is not None and certificate.record.epoch == epoch:
                 self._observe(*certificate.statements)
         if state.justification is not None and state.justification.epoch == epoch:
-            for timeout in state.justification.timeouts:
-                self._observe(timeout)
+            self._observe(*state.justification.timeouts)
         if state.epoch == epoch:
             self._restore_view(state)
         self._check_incarnation()

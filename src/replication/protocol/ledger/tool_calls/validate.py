@@ -35,13 +35,11 @@ def check_new_call(state: State, proposal: Proposal, call: PendingCall) -> Check
     # Two replicas can both have their verdicts before either call is committed.
     if proposal.claim is not None and (error := claim_error(state, proposal.claim)):
         return defer(Reason.REQUEST_ID_REUSED, error[0])
-    return _check_slots(state, proposal) or TAKES_EFFECT
+    return _check_running(state, proposal.target) or _check_slots(state, proposal) or TAKES_EFFECT
 
 
 def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
-    """Reject a pending call if its agent is blocked, or its account, enforcement point or cluster has no slot."""
-    if (rejection := _check_running(state, proposal.target)) is not None:
-        return rejection
+    """Reject a pending call if its account, its enforcement point or the cluster has no slot."""
     rules = state.epoch.rules
     cluster, _, account = quota_keys(proposal)
     # The account's slots keep its enforcement point within `max_pending_calls_per_enforcer`.
