@@ -1,4 +1,8 @@
-"""A voting session in one process: `ConsensusProtocol`."""
+"""`ConsensusProtocol`, the library's voting session, in which all voters live in one process.
+
+The session checks its caller's input, keeps the proposals and expires them. It leaves the counting to `rules.Poll`,
+which cluster nodes use too, and records every event in a `chain.AuditChain`.
+"""
 
 from __future__ import annotations
 

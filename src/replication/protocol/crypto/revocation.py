@@ -1,5 +1,7 @@
 """The entries of a revocation list, and the entries that apply to a TLS certificate.
 
+A node refuses a TLS certificate if its revocation list has any of the certificate's `revocation_entries`.
+
 | Entry | Revokes |
 |---|---|
 | ``name:NAME`` | Every certificate with that name, in any role |

@@ -1,5 +1,8 @@
 """Rules for approver devices: validating their signed statements, and adding and removing devices.
 
+An approver is a human who votes by signing with a key on a device, and who can use one enrolled device to add or remove
+another without a vote. `admission` and `validate` check such requests with these functions, and `apply` performs them.
+
 A trust domain is a party other than the approver that can use a device key. For a browser key, the trust domain is the
 origin that serves the console, because every script from that origin can sign with the key. A key in a file has no
 origin and counts as its own trust domain.

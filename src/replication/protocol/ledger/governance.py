@@ -1,4 +1,11 @@
-"""Rules for governance proposals, which change voters, executors, approvers or voting rules (PROTOCOL.md §17.7)."""
+"""Rules for governance proposals, which change voters, executors, approvers or voting rules (PROTOCOL.md §17.7).
+
+The change is the proposal's evidence. `change_error` checks it when it is proposed. A change that ends the epoch is
+checked again when it is approved, because the cluster may have changed in between.
+
+Two open changes can each be valid and still conflict. Every change therefore has *subjects*, the things that it
+affects, and an approved change cancels the open proposals that share a subject with it.
+"""
 
 from __future__ import annotations
 

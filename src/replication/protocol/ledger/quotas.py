@@ -1,7 +1,12 @@
 """Divides the audit log, and the slots for open proposals and restrictions, among those who use them (§17.3).
 
-The voting rule `audit_log_mib` is split into `Part`s: a share and a reserve for each voter. A *payer* is a path into a
-part, with one key for each level:
+Every node stores the whole audit log, so without quotas one agent or one faulty voter could fill it and keep the others
+from proposing a quarantine. `validate` therefore asks for `room` before it accepts a command, and `apply` calls
+`charge` for the resulting audit entry.
+
+The voting rule `audit_log_mib` is split into `Part`s. Each voter has a *share*, from which its clients propose, and a
+*reserve* for urgent proposals when the share is full. A *payer* is a path into a part, with one key for each level.
+This is the payer for the agent `support` at the sidecar `gateway`, in the share of node-1:
 
     ("node-1 share", "node-1 share gateway", "node-1 share gateway support")
 

@@ -1,4 +1,15 @@
-"""The outcomes of commands, and the reason codes that explain why a command had no effect."""
+"""The outcomes of commands, and the reason codes that explain why a command had no effect.
+
+A correctly signed vote or proposal can still be of no use, for example because the proposal is already decided. Each
+check in `validate` therefore returns a `CheckResult`, which is usually one of these:
+
+* `TAKES_EFFECT`: the item would add an audit entry.
+* `duplicate`: the item is already in the audit log, which counts as success, so that a client can safely retry.
+* `reject`: the item can never take effect, so a node can drop it.
+* `defer`: the item cannot take effect now, but a later block may accept it.
+
+The client that submitted the item receives the `CommandOutcome` in that result.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """The rule by which a checkpoint becomes due (PROTOCOL.md §19).
 
+The audit log has a fixed size, so the nodes must archive old blocks before it is full. A *checkpoint* is the decision
+that lets them do so. One becomes due when any part of the log (see `quotas`) is a third full, but no sooner than
+`checkpoint_interval_ms` after the last one. `schedule_checkpoint` runs at the end of every block, and sets
+`State.checkpoint_due` to the height up to which `node.runtime.log_keeper` then archives.
+
 The rule depends only on the audit log, so all nodes archive the same blocks without asking each other.
 """
 
@@ -40,6 +45,7 @@ def schedule_checkpoint(state: State) -> None:
         # Full quotas refuse commands, so no other block may ever come.
         state.checkpoint_deadline_ms = earliest_ms
     else:
+        # Archive the older half of the blocks since the last checkpoint was approved.
         state.checkpoint_due = (state.checkpoint_approval + state.height + 1) // 2
 
 

@@ -1,4 +1,12 @@
-"""The coordinator's choice of the commands for its next block (PROTOCOL.md §8)."""
+"""The coordinator's choice of the commands for its next block (PROTOCOL.md §8).
+
+The other nodes reject a block with a command that has no effect, so `select` first checks each pending command against
+the state. It returns the useful commands in a fair order, and tells `ordering.coordinator` which of the others can
+never take effect (*void*), and which may do so later (*idle*).
+
+A ballot can be about a proposal that is itself still pending. `select` counts such early votes in advance, so that the
+coordinator can stop waiting for ballots as soon as they decide the new proposals.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +57,8 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
             for proposal, result in zip(command.body.proposals, results, strict=True):
                 if result is TAKES_EFFECT:
                     polls[proposal.digest] = poll_for(proposal, preview.epoch)
-                    awaited += [polls[proposal.digest]] if gets_early_votes(proposal) else []
+                    if gets_early_votes(proposal):
+                        awaited.append(polls[proposal.digest])
         else:
             ready.append(command)
     for command, ballot, has_effect in ballots:
@@ -58,7 +67,10 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
         for vote in chosen:
             value = VoteValue.ABSTAIN if ballot.signer in preview.faulty else VOTE_VALUES[vote.value]
             polls[vote.proposal].cast(ballot.signer, value)
-        (ballots_on_new if chosen else ready if has_effect else idle).append(command)
+        if chosen:
+            ballots_on_new.append(command)
+        else:
+            (ready if has_effect else idle).append(command)
     is_complete = all(poll.settled() for poll in awaited)
     # A block includes only the first batch of each voter.
     batch_by_author = {command.author: command for command in reversed(batches)}

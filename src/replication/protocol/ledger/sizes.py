@@ -1,4 +1,8 @@
-"""The sizes of audit entries: fixed formulas of canonical lengths that bound the space on disk (PROTOCOL.md §17.3).
+"""The sizes that the quotas charge for audit entries (PROTOCOL.md §17.3).
+
+All nodes must agree on whether a quota has room, so no node can measure its own database. These formulas instead give
+an upper bound on the disk space, from the length of an entry's canonical JSON. A proposal *prepays* its votes and its
+tally, which means that it is accepted only if there is room for them too, so a full quota cannot block its decision.
 
 All values are in bytes, and `n` is the number of voters. The formulas follow the tables of `node.storage.database` and
 SQLite's file format (sqlite.org/fileformat.html). `tests/unit/protocol/ledger/test_sizes.py` compares them with a
@@ -84,7 +88,7 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
         size += 3 * row_bytes(len(proposal.line))
     if proposal.grant is not None:
         size += alone_bytes(REVOCATION_ENTRY, n)
-    return size + block_bytes(n) * (proposal.action == GOVERNANCE)
+    return size + block_bytes(n) if proposal.action == GOVERNANCE else size
 
 
 def ballot_length(votes: Iterable[Vote]) -> int:

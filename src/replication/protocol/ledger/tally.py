@@ -1,16 +1,16 @@
 """The tally, which turns the signed votes on a proposal into a decision (PROTOCOL.md §17.5).
 
 Each open proposal has a `consensus.rules.Poll`, which does the arithmetic. Of n voters, f = (n - 1) // 3 may be faulty.
-A decision needs the votes of 2f + 1 voters, so that the correct ones among them outnumber the faulty ones, and an
-approval must also reach the thresholds of the voting rules.
+At least 2f + 1 voters must approve or reject, so that the correct ones among them outnumber the faulty ones. Otherwise
+the decision is `no_quorum`. An approval must also reach the thresholds of the voting rules.
 
 The coordinator chooses which ballots enter a block, but that choice must not choose the decision. The votes therefore
 count in only two cases:
 
 * The poll is *settled*: the decision is the same however the missing voters vote. Leaving out a ballot can then delay
-  the tally, but cannot change its decision.
-* The voting window has ended. A voter whose ballot the coordinator withholds has had the whole window in which to get
-  that coordinator replaced (see `ordering.coordinator`).
+  the tally, but cannot change its decision. Counted votes are taken as final, so a changed vote can come too late.
+* The voting window has ended. A voter whose ballot the coordinator withholds gets that coordinator replaced (see
+  `ordering.coordinator`), so only a vote from the last seconds of the window can be kept out.
 
 `protocol.verify.tally` counts the votes a second time for auditors, and shares no code with this module.
 """

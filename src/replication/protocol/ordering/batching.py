@@ -1,6 +1,7 @@
 """Timers that decide how long to wait for more proposals and votes before sending them (PROTOCOL.md §8).
 
-The aim is one batch and one ballot from each voter in every block.
+The aim is one *batch* of proposals and one *ballot* of votes from each voter in every block. In between, the
+coordinator announces the batches as its *agenda*, so that the voters can vote on them in the same block.
 
 A block costs about as much as twenty of the decisions in it, so full blocks are more efficient. A round has four
 collection steps. Each step ends when the expected items have arrived or its grace period is over.

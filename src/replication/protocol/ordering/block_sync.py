@@ -1,5 +1,8 @@
 """The choice of a peer to fetch committed blocks from, and the timeout for each request (PROTOCOL.md §11).
 
+A node that was down or has missed messages catches up by fetching pages of blocks from one peer at a time. A faulty
+peer could stall it by answering slowly, so the node does not stay with one peer.
+
 Fetched blocks come with commit certificates, so the choice of peer affects only speed. A peer's claims affect only that
 peer: claiming a greater height makes it a candidate, and failing to deliver puts it into backoff. The claims therefore
 need no proof.

@@ -8,7 +8,8 @@ The coordinator is one of the voters, and the others do not trust it. They execu
 can delay a command, but cannot forge a result. If it delays a command for too long, the command's author sends the
 command to all nodes (`sweep`). They then all expect to see it committed, and otherwise replace the coordinator.
 
-This module signs nothing, so it affects progress and fairness, but not safety.
+This module signs nothing, and every node checks the block that it builds. Its choice of commands therefore affects
+progress and fairness, but not safety.
 """
 
 from __future__ import annotations
@@ -244,7 +245,7 @@ class BlockBuilder(Generic[E_]):
             self._ballot_timer.end_by(now_ms + self._replica.pacemaker.last_block_ms)
         is_waiting = self._ballot_timer.is_waiting(voters, now_ms)
         if is_waiting and voters <= 2 * epoch.max_faulty:
-            return None  # Fewer than 2f + 1 voters cannot settle a proposal, so there is no need to count yet.
+            return None  # Fewer than 2f + 1 voters cannot approve or reject a proposal, so do not count yet.
         selection = self._select()
         if is_waiting and not selection.complete:
             return None

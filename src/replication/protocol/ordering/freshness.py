@@ -1,7 +1,11 @@
 """Head attestations, by which a quorum proves that a block was still the newest at a given time (PROTOCOL.md §15).
 
+A sidecar must know that its status list is recent, or else an attacker could hide a quarantine by serving an old list.
+A new block proves its own time, but an idle cluster commits no blocks. The voters therefore sign at regular intervals
+that their last block, the *head*, is still the newest.
+
 Attestations are neither ordered nor written to disk. In each interval, an idle replica creates one signature and
-verifies Q - 1 signatures.
+verifies those of the rest of a quorum.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The schedule and the recipients of a replica's heartbeats (PROTOCOL.md §11)."""
+"""The schedule and the recipients of a replica's heartbeats (PROTOCOL.md §11).
+
+A heartbeat states its sender's view and last block, from which a peer learns that one of them has fallen behind. The
+coordinator's heartbeats also show that it is alive, so they go to all peers. The other replicas, its *followers*, send
+theirs less often and to a few peers in turn, so that an idle cluster of n nodes does not exchange n² messages.
+"""
 
 from __future__ import annotations
 
@@ -50,5 +55,6 @@ class HeartbeatSchedule:
         recipients: list[str | None] = []
         for _ in range(_FOLLOWER_FANOUT):
             self._rotation += 1
+            # Go 1 to n - 1 places past this replica in the list of voters, which reaches each peer but never itself.
             recipients.append(ids[(ids.index(self._voter) + 1 + self._rotation % (len(ids) - 1)) % len(ids)])
         return [*recipients, *(pending.id for pending in epoch.pending_voters)]

@@ -1,8 +1,11 @@
 """The mempool, which stores uncommitted commands under a quota for each author (PROTOCOL.md §8).
 
+Every replica keeps the ballots and proposals that wait for a block. The coordinator builds its blocks from them, and
+the other replicas time them, in order to notice a coordinator that ignores a command (*censorship*).
+
 A command that could be ordered now is *ready*. Any other command is *deferred* under the proposal that it depends on,
-and is not examined again until that proposal arrives or changes. Commands that are free to send must also be free to
-keep. Each author has one quota for ready commands and one for deferred commands. Only the oldest ready commands of each
+and is not examined again until that proposal arrives or changes. A faulty voter can sign any number of commands, so
+each author has one quota for ready commands and one for deferred commands. Only the oldest ready commands of each
 author are candidates for a block, so the cost of selection does not depend on the backlog.
 """
 

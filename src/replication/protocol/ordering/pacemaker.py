@@ -1,5 +1,8 @@
 """The pacemaker, which decides when to suspect the coordinator and when to change views (PROTOCOL.md §5, §7).
 
+A *view* is one voter's turn as coordinator. A replica cannot tell a failed coordinator from a slow one, so it relies on
+timers. This module has those timers and counts the complaints, and `replica` sends the messages.
+
 View changes follow PBFT and Jolteon. One replica's suspicion has no effect. Suspicions or timeouts from f + 1 replicas
 include at least one from a correct replica, and make every replica time out of the view. Timeouts from a commit quorum
 end the view.

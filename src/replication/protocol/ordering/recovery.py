@@ -2,6 +2,9 @@
 
 A replica that has forgotten a statement could sign a conflicting statement. After each start it therefore asks its
 peers for its newest statements. If its disk turns out to be outdated, it signs nothing until a REJOIN ends the epoch.
+
+A REJOIN is a command that registers a new random ID for the voter's disk, called its *incarnation*. Statements conflict
+only within one epoch, so nothing that the voter signs afterward can conflict with what it has forgotten.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Recognized secrets, and the masks that replace them in whatever a node stores or shows.
 
+A tool call can contain an API key, which must not end up in the audit log or on an approver's screen. The sidecar
+therefore masks a call with `mask_json` and sends the secrets beside it, and a voter restores them only for its policy.
+
 A recognized secret is a token with a provider's prefix, or a private key that parses. Its mask has its kind, length and
 digest: `[masked:github-token:40:DIGEST]`. The formats are part of the protocol, because a voter refuses a call that it
 would have masked differently. They therefore depend on no library's version. Every search takes linear time.
@@ -104,12 +107,15 @@ _ED25519_HEADER: Final = bytes.fromhex("302e020100300506032b657004220420")
 """The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410)."""
 
 _MASK: Final = re.compile(rf"\[masked:(?P<kind>{'|'.join(KINDS)}):[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}})\]")
+# Text that only looks like a mask is escaped with "not-", so that unmasking leaves it alone (see `mask_value`).
 _ESCAPES: Final = atomic_repeat("not-")
 _IMITATION: Final = re.compile(rf"\[(?={_ESCAPES}masked:)")
 _ESCAPED_IMITATION: Final = re.compile(rf"\[not-(?={_ESCAPES}masked:)")
+# JSON without any of these texts needs no masking (see `_may_change`).
 _MARKERS: Final = [text.encode() for text in (*_KIND_BY_PREFIX, "masked:", tags.BYTES, tags.TEXT)]
 _MARKERS_BY_END: Final = {last[-1]: [marker for marker in _MARKERS if marker[-1] == last[-1]] for last in _MARKERS}
 
+# These patterns find a mask in a URL's host, an email address or a domain. `hides_address` writes each mask as NUL.
 _AUTHORITY: Final = re.compile(r"""(?:://|https?:/*+|\A//)([^\s/\\?#"'<>,;|&]*+)""", re.IGNORECASE)
 _NAME: Final = re.compile(r"[\w.+%@\0-]++")
 _HIDDEN_LABEL: Final = re.compile(r"\0[\w-]*+(?:\.|%2[Ee])[\w\0]")

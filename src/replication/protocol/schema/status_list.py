@@ -1,6 +1,7 @@
 """The format of the status list, which contains the holds, pending actions and approvers after a block.
 
-The block header stores the Merkle root of the status list in `Header.state`.
+Sidecars learn from this list which agents are stopped, and executors learn which approved actions they must perform.
+They need not trust the server that sent it, because the list's Merkle root is `Header.state`, which a quorum signs.
 
 Items are distributed over 256 buckets by the first byte of the SHA-256 of their names. A bucket is the canonical JSON
 of its items, sorted by `Key`, and the root is the RFC 6962 root over the bucket digests. One bucket therefore proves

@@ -1,4 +1,9 @@
-"""The voting rules of a cluster, which the genesis file sets and governance proposals change."""
+"""The voting rules of a cluster, which the genesis file sets and governance proposals change.
+
+`ClusterRules` has the settings on which all nodes must agree. A change to them needs a vote under the current rules, so
+rules that no vote can satisfy would lock the cluster for good. `require_satisfiable` therefore runs on the genesis file
+and on every proposed change of the voters or the rules.
+"""
 
 from __future__ import annotations
 
@@ -296,9 +301,10 @@ class ClusterRules:
         }
 
         def indispensable(action: str, requires: Mapping[str, int]) -> set[str]:
+            """Return the voters without whom the requirements cannot be met, or raise if they cannot be met at all."""
             required: set[str] = set()
             for group, approvals in requires.items():
-                available = len(present[group]) + approvers[group] * (action != GOVERNANCE)
+                available = len(present[group]) + (0 if action == GOVERNANCE else approvers[group])
                 if action == GOVERNANCE and approvers[group] and approvals > available:
                     raise ValueError(
                         f"{GOVERNANCE} must not depend on the approvers in group {group}: approvers are "

@@ -1,5 +1,8 @@
 """The format and the verification of a checkpoint's state, which replaces the archived blocks (PROTOCOL.md §19).
 
+Nodes delete old blocks after they have archived them, so a new node or an auditor often cannot start from block 0. It
+starts from a *checkpoint* instead: the state after one block, whose digest the voters have approved.
+
 Exports, backups and peers all carry the state as the same JSON lines:
 
 1. The `EpochProof`s of the epochs before the decision on the checkpoint, and then the proof of that decision.

@@ -1,4 +1,8 @@
-"""Verification of approvers' device changes, implemented independently of `protocol.ledger.devices`."""
+"""Verification of the statements with which an approver adds or removes a signing device.
+
+`replay` calls these checks for each such audit entry. They repeat `protocol.ledger.devices` on purpose, including its
+limits as plain numbers, so that a mistake in the nodes' code does not also pass the verifier.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """An independent recount of a tally from the signed votes.
 
+`certificate` and `replay` compare each recorded tally with a `Count`. It repeats the arithmetic of `consensus.rules` on
+purpose, so that a mistake in the nodes' code does not also pass the verifier.
+
 A voter participates by approving or rejecting. With fewer than max(⌈n · quorum_fraction⌉, 2f + 1) participants there is
 no quorum. With a quorum, a proposal is approved if all of the following hold, and rejected otherwise:
 

@@ -1,4 +1,8 @@
-"""The part of the replicated state that lists the grants in force (PROTOCOL.md §17.13)."""
+"""The part of the replicated state that lists the grants in force (PROTOCOL.md §17.13).
+
+A grant is a remembered approval of one value, such as an email address, until a date. The table is `State.grants`. It
+omits the values, because they are evidence, which nodes can erase and which must therefore not affect a block's result.
+"""
 
 from __future__ import annotations
 

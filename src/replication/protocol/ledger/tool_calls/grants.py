@@ -1,4 +1,9 @@
-"""The rules for proposing and revoking grants (PROTOCOL.md §17.13). None of them reads a grant's value."""
+"""The rules for proposing and revoking grants (PROTOCOL.md §17.13).
+
+A grant is a remembered approval of one value, such as an email address, until a date. It begins as a proposal, which
+a node builds with `grant_proposal`. `admission` checks its form with `grant_error`, and `validate` checks it against
+the state with `check_grant`. A revocation needs no vote. None of the checks here reads a grant's value.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Tool calls in the ledger: pending calls, which approvers decide, and requests for a charge (PROTOCOL.md §17.9).
 
+Most tool calls never reach the ledger. One does if the voters' signed answers, called *verdicts*, send it to review, or
+if it must be *charged* to a limit. A node then builds a command with `proposal_for` or `charge_request_for`.
+
 A pending call carries a commit quorum of signed verdicts, and its evidence must reproduce the request that those
 verdicts name. Its proposer therefore chooses nothing that matters: not the call, the account, the voting window or the
 withdrawal hash. `admission` calls the checks that depend only on the epoch, and `validate` calls those that depend on

@@ -1,5 +1,8 @@
 """The totals of limits, which the ledger sums from the charges in the voters' verdicts (PROTOCOL.md §17.9).
 
+A limit bounds a sum over time, such as 1,000 euros of refunds in 24 hours, and a *charge* is what one call adds to it.
+The sums are part of the replicated state, because two concurrent calls must not both get the last of the room.
+
 The ledger reads no policy. A total is a short list of *buckets*, each with an amount and the block time at which that
 amount stops counting. The calls of one sixtieth of the window share a bucket, which ends with the newest of them. A
 total can therefore be too high for a while, but never too low.

@@ -1,4 +1,11 @@
-"""The checks of `ledger.validate` for tool calls: pending calls, charges and verdict roots (PROTOCOL.md §17.9)."""
+"""Whether a command about a tool call takes effect in a given state (PROTOCOL.md §17.9).
+
+`ledger.validate` calls these checks for three kinds of command:
+
+* A *pending call* is a proposal that asks approvers to review one tool call.
+* A *charge* adds a call to the totals of its limits, such as the refunds of one day.
+* A *verdict root* commits a voter to a range of its signed answers on tool calls, by their Merkle root.
+"""
 
 from __future__ import annotations
 

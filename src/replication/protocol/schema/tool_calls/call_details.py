@@ -1,5 +1,8 @@
 """The arguments and the conversation ID that a voter keeps beside its verdict on a tool call.
 
+A verdict names only the agent and the tool, which does not tell an operator what the agent tried to do. The verdict log
+therefore also keeps the call's masked arguments, and most of this module shortens them to a fixed size.
+
 No signature covers these details, so a reader accepts them only from f + 1 voters. They depend on nothing but the
 permit request, which makes the reports of correct voters identical.
 """

@@ -1,4 +1,8 @@
-"""Charges: what one tool call adds to the total of a limit, such as the refunds of one day (PROTOCOL.md §17.9)."""
+"""Charges: what one tool call adds to the total of a limit, such as the refunds of one day (PROTOCOL.md §17.9).
+
+The ledger keeps the totals, but cannot read the policy files, which can differ between voters. Each voter therefore
+computes a call's charges from its own file and signs them in its verdict, with each limit's maximum and window.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Grants, which give one exact value a trusted origin until a date (PROTOCOL.md §17.13).
 
+After an agent has read untrusted text, the origin check objects to a value such as an unknown recipient. A grant
+remembers that humans have approved the value, so that later calls with it need no review for that reason.
+
 A value is always handled as canonical JSON, so that the number `1` differs from the string `"1"`.
 """
 

@@ -1,5 +1,8 @@
 """The signed formats of permits, by which a commit quorum of voters allows one tool call.
 
+The sidecar on an agent's host, which these formats call an *enforcement point*, asks every voter about the call. Each
+voter signs an answer, called a *verdict*, and the verdicts of a quorum together are the *permit*.
+
 Permits do not conflict with each other, so they need neither ordering nor a coordinator (see Byzantine quorum systems,
 Malkhi and Reiter 1998, and FastPay, Baudet, Danezis and Sonnino 2020). Signed verdicts are committed to the audit log
 afterward, as in Certificate Transparency (RFC 6962). `records.md` specifies the formats.

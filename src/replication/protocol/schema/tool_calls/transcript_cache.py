@@ -1,5 +1,9 @@
 """The transcripts that a node holds for one enforcement point, or that a sidecar holds for its callers.
 
+A *transcript* is the conversation that led to a tool call. It grows with every call, so the receiver keeps it, and the
+sender uploads only the new entries. The hash of a transcript is its *head*, and an *account* is one agent together with
+its sub-agents.
+
 The cache has a quota for each account, and one for all accounts together. An entry is charged for as long as it is in
 memory, so a request that waits for a slow policy cannot keep an evicted transcript for free. Conversations with a
 common beginning share its entries within an account. Accounts share nothing.

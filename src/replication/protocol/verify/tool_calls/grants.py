@@ -1,4 +1,9 @@
-"""An independent check of grants and revocations (PROTOCOL.md §17.13)."""
+"""An independent check of grants and revocations (PROTOCOL.md §17.13).
+
+A grant is a remembered approval of one value, such as an email address, until a date. `replay` tracks the grants in
+force with a `GrantReplay`, because the end of a grant must cancel the calls in review that rest on it. The rules and
+their limits repeat `protocol.ledger.tool_calls` on purpose.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""An independent check of pending calls: the proposals in which approvers decide on one permit request."""
+"""An independent check of pending calls: the proposals in which approvers decide on one permit request.
+
+An approval of such a proposal lets a tool call run, so the call that the approvers saw must be the call on which a
+quorum of voters signed verdicts. `replay` and `certificate` check that with these functions, which repeat
+`protocol.ledger.tool_calls.pending` on purpose.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
     needed = commit_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
     signers = Counter(charge for verdict in call.verdicts.values() for charge in set(verdict.charges))
+    # 3 * count >= n means at least f + 1 voters, so a correct voter has signed each charge.
     require(all(3 * count >= epoch.n for count in signers.values()), "too few verdicts have one of the call's charges")
     require(
         call.review in ("", sha256(call.review_key.encode()).hexdigest()[:32]),

@@ -1,4 +1,12 @@
-"""Verification of a permit before its tool call runs, and of the voters' verdict logs afterward."""
+"""Verification of a permit before its tool call runs, and of the voters' verdict logs afterward.
+
+`verify_permit` accepts three kinds of proof that a call may run: a quorum's verdicts that allow it, the audit entry
+that charged it to its limits, or the decision certificate of its review.
+
+Ordinary verdicts do not enter the audit log. Each voter keeps them in its own *verdict log*, and commits only the
+Merkle root of each segment. `verify_audit` checks verdicts against those roots for `acp permits`, which exposes a voter
+that has signed one verdict and logged another.
+"""
 
 from __future__ import annotations
 

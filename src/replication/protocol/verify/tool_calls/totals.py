@@ -1,5 +1,9 @@
 """An independent replay of the totals of limits (PROTOCOL.md §17.9).
 
+A limit bounds a sum over time, such as the refunds of one day, and a *charge* is what one tool call adds to it.
+`replay` sums the charges again with a `TotalsReplay`, to check that the nodes let no call exceed a limit that it had to
+respect.
+
 A charged call's audit entry has no verdicts, so the replay relies on the block's commit quorum for its charges.
 """
 
