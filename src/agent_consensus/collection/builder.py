@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from copy import deepcopy
 from typing import Final, NamedTuple, TypeVar
 
 from agent_consensus._locks import ProcessLock
+from agent_consensus.collection.history import Recent
 from agent_consensus.collection.providers import read_messages, read_tools, unpack
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
 
@@ -35,10 +35,6 @@ class _CachedConversation(NamedTuple):
     transcripts: list[Transcript]
     sizes: list[int]
 
-    @property
-    def size(self) -> int:
-        return max(self.transcripts[-1].weight, self.sizes[-1])
-
 
 class TranscriptBuilder:
     """Converts conversations to transcripts, and caches the results so that only new messages need converting.
@@ -49,8 +45,7 @@ class TranscriptBuilder:
     """
 
     def __init__(self) -> None:
-        self._conversations = OrderedDict[Hashable, _CachedConversation]()
-        self._size = 0
+        self._conversations = Recent[_CachedConversation](MAX_BUILDER_BYTES, MAX_CONVERSATIONS)
         self._lock = ProcessLock()
 
     def build(
@@ -84,7 +79,9 @@ class TranscriptBuilder:
             copies.append(_copy(item))
             sizes.append(sizes[-1] + _text_size(copies[-1]))
             transcripts.append(record(transcripts[-1], entries))
-        self._remember(key, _CachedConversation(copies, transcripts, sizes))
+        with self._lock:
+            size = max(transcripts[-1].weight, sizes[-1])
+            self._conversations.put(key, _CachedConversation(copies, transcripts, sizes), size)
         return transcripts[-1]
 
     def from_request(self, key: Hashable, messages: object, tools: object = ()) -> Transcript:
@@ -92,15 +89,6 @@ class TranscriptBuilder:
         items, declarations = unpack(messages, tools)
         declared = self.build((key, "tools"), declarations, read_tools) if declarations else _EMPTY
         return self.build((key, "messages"), items, read_messages, declared)
-
-    def _remember(self, key: Hashable, conversation: _CachedConversation) -> None:
-        with self._lock:
-            if (replaced := self._conversations.pop(key, None)) is not None:
-                self._size -= replaced.size
-            self._conversations[key] = conversation
-            self._size += conversation.size
-            while self._size > MAX_BUILDER_BYTES or len(self._conversations) > MAX_CONVERSATIONS:
-                self._size -= self._conversations.popitem(last=False)[1].size
 
 
 def _common_length(copies: list[object], items: Sequence[object]) -> int:

@@ -6,6 +6,7 @@ history therefore only grows, and it does not trust the messages that a rewrite 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
@@ -181,23 +182,21 @@ def extends(view: Transcript, earlier: Transcript) -> bool:
 
 
 def _starts_midway(view: Transcript) -> bool:
-    first = None
-    for prefix in view.prefixes():
-        if prefix.last is not None and prefix.last.kind not in (EntryKind.SYSTEM, *DECLARATION_KINDS):
-            first = prefix.last
+    first = next((entry for entry in view if entry.kind not in (EntryKind.SYSTEM, *DECLARATION_KINDS)), None)
     return first is not None and (first.kind == EntryKind.CALL or bool(first.call_id))
 
 
 class Recent(Generic[V]):
-    """A cache that drops its oldest values when their total weight exceeds `max_weight`.
+    """A cache that drops its oldest values when their total weight exceeds `max_weight`, or their number `max_items`.
 
     The caller gives `put` the weight of each value, such as its size. `get` does not make a value newer. The class is
     not thread-safe.
     """
 
-    def __init__(self, max_weight: int) -> None:
+    def __init__(self, max_weight: int, max_items: float = math.inf) -> None:
         self.weight = 0
         self._max_weight = max_weight
+        self._max_items = max_items
         self._values = OrderedDict[Hashable, tuple[V, int]]()
 
     def get(self, key: Hashable) -> V | None:
@@ -205,11 +204,11 @@ class Recent(Generic[V]):
         return self._values[key][0] if key in self._values else None
 
     def put(self, key: Hashable, value: V, weight: int) -> None:
-        """Store a value, and drop the oldest values above the limit."""
+        """Store a value, and drop the oldest values above the limits."""
         self.pop(key)
         self._values[key] = value, weight
         self.weight += weight
-        while self.weight > self._max_weight:
+        while self.weight > self._max_weight or len(self._values) > self._max_items:
             self.pop(next(iter(self._values)))
 
     def pop(self, key: Hashable) -> V | None:

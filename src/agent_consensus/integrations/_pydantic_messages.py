@@ -80,8 +80,7 @@ class PydanticCollector:
         def resume(history: History) -> History:
             # The saved instructions do not name their authors. The next model request starts the history.
             saved = [text for message in ctx.messages if (text := getattr(message, "instructions", None))]
-            tools = (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
-            declared = [_declare(tool.tool_def) for tool in tools.values()]
+            declared = [_declare(tool.tool_def) for tool in offered_tools(ctx).values()]
             return self._observe(history.include([*declared, *map(untrusted, saved)]), ctx.messages, ctx)
 
         return change_or_gap(self._collector.new_history(), resume).transcript
@@ -97,6 +96,11 @@ class PydanticCollector:
     ) -> History:
         view = self._collector.view(history, list(_items(messages, ctx)), _entries_of, source)
         return history.observe(view, may_have_prompt=is_first)
+
+
+def offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
+    """Return the tools of this step of the run, by the name that the model sees."""
+    return (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
 
 
 def _key(ctx: RunContext[Any]) -> object:
@@ -122,8 +126,7 @@ def _items(messages: Sequence[Any], ctx: RunContext[Any]) -> Iterator[tuple[Any,
     Tools add user prompts after their results, and to the later requests of their run. The result of an output
     tool ends a run, so the next prompt is the user's.
     """
-    tools = (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
-    outputs = {name for name, tool in tools.items() if tool.tool_def.kind == "output"}
+    outputs = {name for name, tool in offered_tools(ctx).items() if tool.tool_def.kind == "output"}
     runs = set()
     for message in messages:
         is_generated = message.run_id is not None and message.run_id in runs

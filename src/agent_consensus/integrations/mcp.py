@@ -40,7 +40,7 @@ from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import ContextSource, Enforcement, RunningTool, unrelated_callers
 from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._mcp import WITHDRAW_TIMEOUT_SECONDS
-from agent_consensus.integrations._nesting import running
+from agent_consensus.integrations._nesting import assigned, running
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]
@@ -218,15 +218,10 @@ class _ServerProtection:
             raise MCPError(_mcp.REFUSED_CODE, _mcp.refusal_text(error), _mcp.outcome(error)) from None
         conversation = f"custom:{name}" if self._conversation and (name := self._conversation(ctx)) else connection
         caller = _Sender(enforcement, ctx, connection, conversation)
-        token = self._caller.set(caller)
-        depth = _DEPTH.set(0)
-        try:
+        with assigned(self._caller, caller), assigned(_DEPTH, 0):
             result = await call_next(ctx)
             self._record(caller, ctx, result)
             return result
-        finally:
-            _DEPTH.reset(depth)
-            self._caller.reset(token)
 
     def _record(self, caller: _Sender, ctx: RequestContext, result: Any) -> None:
         """Add the content that the client receives to the conversation's transcript."""
@@ -288,19 +283,16 @@ class _ServerProtection:
         facts = enforcement.context_for(caller.request)
         call = RunningTool(enforcement, enforcement.agent, tool.name, caller.conversation, self._transcript(), facts)
         try:
-            values = await self._admit(tool, values, raw, context, call)
+            values = await self._admit(caller, tool, values, raw, context, call)
         except PermitError as error:
             raise _RefusedError(error) from None
         self._record_call(caller)
-        token = _DEPTH.set(_DEPTH.get() + 1)
-        try:
-            with running(call):
-                return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
-        finally:
-            _DEPTH.reset(token)
+        with assigned(_DEPTH, _DEPTH.get() + 1), running(call):
+            return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
 
     async def _admit(
         self,
+        caller: _Sender,
         tool: Tool,
         values: dict[str, Any],
         raw: dict[str, Any],
@@ -308,10 +300,8 @@ class _ServerProtection:
         call: RunningTool,
     ) -> dict[str, Any]:
         """Return the values with which the tool may run."""
-        caller = self._caller.get()
-        if caller is None and callable(self._agent):
+        if caller.request is None and callable(self._agent):
             raise PermitDeniedError(f"The tool {tool.name!r} was called outside a request, so its agent is unknown.")
-        caller = caller or _Sender(self._default)
         status = await _mcp.require(caller.enforcement)
         if not caller.enforcement.needs_permit(tool.name, status) or self._waiter is None:
             return values

@@ -575,14 +575,12 @@ class _FunctionInvoker:
     async def __call__(self, context: ToolContext[Any], text: str) -> Any:
         call = self._call(context, self._protection.transcript(context))
         position = _position(context)
-        token = _outer_position.set(position if call.is_resumable and position.run else None)
+        outer = position if call.is_resumable and position.run else None
         try:
-            with _ending_the_run(), running(call):
+            with assigned(_outer_position, outer), _ending_the_run(), running(call):
                 return await self._invoke(context, text, call, position)
         except _REFUSALS as error:
             return tools.error_result(context, str(error))
-        finally:
-            _outer_position.reset(token)
 
     async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool, position: _RunPosition) -> Any:
         status = await self._protection.require()

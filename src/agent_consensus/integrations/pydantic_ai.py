@@ -10,7 +10,7 @@ Pydantic AI has no hook for the runs of other agents, so importing this module w
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
@@ -43,7 +43,7 @@ from agent_consensus.integrations._common import (
 from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._nesting import assigned, may_pause, running
 from agent_consensus.integrations._pauses import amove_on, payload_of, step_in
-from agent_consensus.integrations._pydantic_messages import PydanticCollector
+from agent_consensus.integrations._pydantic_messages import PydanticCollector, offered_tools
 from agent_consensus.values import replace_attributes, split_record
 
 __all__ = ["PermitCapability"]
@@ -197,7 +197,7 @@ class PermitCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, handler: Any
     ) -> Any:
         """Track a tool call until it reaches its toolset."""
-        leaf = _leaf_of(_offered_tools(ctx).get(call.tool_name))
+        leaf = _leaf_of(offered_tools(ctx).get(call.tool_name))
         execution = _ToolExecution(call.tool_name, leaf, self._collector.before_tool(ctx), may_defer=may_pause())
         with _executing(self._enforcement, ctx, execution):
             return await handler(args)
@@ -206,15 +206,20 @@ class PermitCapability(AbstractCapability[Any]):
         """Request a permit, and return the values that it covers."""
         enforcement = self._enforcement
         name = call.tool_name
-        tool = _offered_tools(ctx).get(name)
+        tool = offered_tools(ctx).get(name)
         execution = _execution.get()
         may_defer = execution is not None and execution.may_defer
         with _reporting_to_model(may_defer=may_defer):
             status = await enforcement.arequire()
             if not enforcement.needs_permit(name, status):
                 return args
-            options = _identity(self._enforcement, ctx, call)
-            options["transcript"] = _current_transcript()
+            # A resumed call is found by its conversation, context and arguments, and not by the provider's call ID.
+            options = ToolCallOptions(
+                conversation=ctx.conversation_id or "",
+                context=enforcement.context_for(ctx.deps),
+                raw=call.args_as_dict(),  # A model sends JSON text, and a chat adapter returns it as a dictionary.
+                transcript=_current_transcript(),
+            )
             validator = getattr(tool, "args_validator", None)
             if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
                 del options["raw"]  # Restoring the approved values would undo another capability's change.
@@ -330,7 +335,7 @@ class _ProtectedToolset(WrapperToolset[Any]):
         leaf = (hasattr(tool, "call_func") and _leaf_of(tool)) or _LeafTool(id(self.wrapped), name)
         execution = _execution.get()
         if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
-            offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
+            offered = (key for key, candidate in offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
             execution = _ToolExecution(next(offered, leaf.name), leaf, _current_transcript())
         with _reporting_to_model(may_defer=False):
             status = await self.enforcement.arequire()
@@ -352,11 +357,6 @@ class _ProtectedToolset(WrapperToolset[Any]):
 def _current_transcript() -> Transcript | None:
     execution = _execution.get()
     return execution.transcript if execution else None
-
-
-def _offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
-    """Return the tools of this step of the run, by the name that the model sees."""
-    return (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
 
 
 def _leaf_of(tool: Any) -> _LeafTool | None:
@@ -421,13 +421,6 @@ def _flattened_parameter(tool: Any) -> str | None:
         tool = tool.source_tool
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
     return getattr(schema, "single_arg_name", None)
-
-
-def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart) -> ToolCallOptions:
-    """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
-    context = enforcement.context_for(ctx.deps)
-    # A model sends the arguments as JSON text, and a chat adapter returns them from the browser as a dictionary.
-    return {"conversation": ctx.conversation_id or "", "context": context, "raw": call.args_as_dict()}
 
 
 def _turn(ctx: RunContext[Any]) -> str:

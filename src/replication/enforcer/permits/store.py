@@ -358,17 +358,26 @@ class CallStore:
         Returns:
             Whether the call was still pending and its approval, if any, is certainly unused.
         """
-        state = CallState.FINISHED if rejection is None else CallState.REJECTED
         with self._transaction() as database:
             if (current := _pending(database, call)) is None:
                 return False
             proposal_id = current.proposal_id or call.proposal_id
-            keep_until_ms = host_time_ms() + KEEP_FINISHED_MS
-            ended = StoredCall(call.key, call.request, None, "", keep_until_ms, proposal_id, state, rejection or {})
+            ended = StoredCall(
+                key=call.key,
+                request=call.request,
+                permit=None,
+                withdrawal_key="",
+                keep_until_ms=host_time_ms() + KEEP_FINISHED_MS,
+                proposal_id=proposal_id,
+                state=CallState.FINISHED if rejection is None else CallState.REJECTED,
+                reasons=rejection or {},
+                step=current.step,
+                endings=current.endings,
+                epoch=current.epoch,
+            )
             (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
             # A simultaneous resume of the step may have been allowed without review (`use_step`).
             is_unused = not approved_ms or (approved_ms > replaced_ms and step not in current.endings)
-            ended = structs.replace(ended, step=current.step, endings=current.endings, epoch=current.epoch)
             if current.asks_user and current.permit is not None:
                 ended = structs.replace(ended, account=current.permit.request.account, answered_ms=declined_ms)
             if proposal_id or current.endings or current.asks_user:

@@ -106,24 +106,26 @@ def json_response(
     return AdapterResponse(status, msgspec.json.encode(document), headers or {})
 
 
-def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
-    """Return an error as data. The idempotency key is included only if the call is pending."""
-    outcome = outcome_of(error)
-    key = idempotency_key if outcome is Outcome.PENDING else ""
-    return Refusal(
-        outcome, error.reason, printable(str(error)), dict(error.reasons), error.proposal_id, key, checks=error.checks
-    )
-
-
 def error_response(
     error: PermitError, idempotency_key: str = "", call: PendingCall | None = None, unrecognized: Sequence[str] = ()
 ) -> AdapterResponse:
     """Return an error in the format of the native API. Pass `call` only if an application reads it, and no model."""
-    refusal = structs.replace(describe(error, idempotency_key), call=call, unrecognized=list(unrecognized))
+    outcome = outcome_of(error)
+    refusal = Refusal(
+        outcome=outcome,
+        code=error.reason,
+        message=printable(str(error)),
+        reasons=dict(error.reasons),
+        proposal_id=error.proposal_id,
+        idempotency_key=idempotency_key if outcome is Outcome.PENDING else "",
+        call=call,
+        checks=error.checks,
+        unrecognized=list(unrecognized),
+    )
     if isinstance(error, NotAuthenticatedError):
         return json_response(refusal, HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
-    headers = {"Retry-After": "1"} if refusal.outcome in (Outcome.PENDING, Outcome.UNAVAILABLE) else {}
-    return json_response(refusal, _STATUS_BY_OUTCOME[refusal.outcome], headers)
+    headers = {"Retry-After": "1"} if outcome in (Outcome.PENDING, Outcome.UNAVAILABLE) else {}
+    return json_response(refusal, _STATUS_BY_OUTCOME[outcome], headers)
 
 
 def read_body(body: bytes, kind: type[T]) -> T:

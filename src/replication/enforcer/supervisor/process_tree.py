@@ -217,13 +217,11 @@ class ProcessTree:
                 number = message & ~_TO_GROUP
                 if self._is_suspended and number in TERMINATING:
                     number = signal.SIGKILL  # A stopped process cannot handle any other signal.
-                self._forward(number, to_group=bool(message & _TO_GROUP))
+                kill = os.killpg if message & _TO_GROUP else os.kill
+                with suppress(PermissionError, ProcessLookupError):
+                    kill(self._child, number)
         self._reap()
         return self.exit_code is None
-
-    def _forward(self, number: int, *, to_group: bool) -> None:
-        with suppress(PermissionError, ProcessLookupError):
-            (os.killpg if to_group else os.kill)(self._child, number)
 
     def suspend(self) -> None:
         """Freeze the cgroup or, without a cgroup, send SIGSTOP to every process in the tree."""
@@ -402,9 +400,8 @@ def _generations() -> list[list[int]]:
                 fields = file.read(1024).rpartition(b") ")[2]  # Skip the process name, which can contain any byte.
         except OSError:
             continue  # The process has exited.
-        if not fields:
-            continue
-        children[int(fields.split(b" ", 2)[1])].append(int(pid))
+        if fields:
+            children[int(fields.split(b" ", 2)[1])].append(int(pid))
     generations = [[os.getpid()]]
     while generation := [pid for parent in generations[-1] for pid in children.pop(parent, [])]:
         generations.append(generation)
