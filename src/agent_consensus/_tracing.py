@@ -43,10 +43,13 @@ class PermitSpan:
         if (trace := sys.modules.get("opentelemetry.trace")) is None:
             return
         wait_seconds = 0.0 if self._pending_since is None else time.monotonic() - self._pending_since
-        outcome = "allowed" if error is None else "invalid" if isinstance(error, Exception) else "canceled"
-        if isinstance(error, PermitError):
+        if error is None:
+            outcome = "allowed"
+        elif isinstance(error, PermitError):
             self.note(error)
             outcome = outcome_of(error).value
+        else:
+            outcome = "invalid" if isinstance(error, Exception) else "canceled"
         attributes = {
             "gen_ai.operation.name": OPERATION,
             "gen_ai.agent.name": self._call.agent,

@@ -1,4 +1,11 @@
-"""`PermitClient` and `Gate`, the clients of the sidecar's HTTP API."""
+"""`PermitClient` and `Gate`, the clients of the sidecar's HTTP API.
+
+An application or an integration asks the sidecar before each tool call. The sidecar talks to the voters, so this module
+only encodes the call, waits while a human reviews it, and turns a refusal into an exception.
+
+Each operation has a blocking and an asynchronous method, which share one generator, such as `_follow` for a permit. The
+generator yields the HTTP requests that it needs, and `_http.Sidecar` sends them and passes back the replies.
+"""
 
 from __future__ import annotations
 

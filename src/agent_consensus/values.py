@@ -5,6 +5,10 @@ exclusions, because each of them can show voters something other than the value.
 
 Different values have different encodings, with two exceptions that JSON makes too: 1 and 1.0 are the same number, and
 the order of a dict's keys is not part of its value.
+
+`encode_arguments` is the main entry. A value that is too large for a request is replaced by its *digest form*, which
+has only its hash and length. `restore_arguments` goes the other way, so that a resumed call runs with the values that
+were approved. `parse_json` reads arguments that arrive as JSON text, from a model or a gateway.
 """
 
 from __future__ import annotations
@@ -595,8 +599,9 @@ def parse_json(raw: bytes, *, may_round: bool = False, text_keys: tuple[str, ...
         if raw.count(b"[") + raw.count(b"{") > MAX_DEPTH and _depth(value) > MAX_DEPTH:
             raise RecursionError
         if b"\\u" in raw:
-            for key in value.keys() & text_keys if isinstance(value, dict) and b"\\ud" in raw.lower() else ():
-                value[key] = json.loads(without_surrogates(json.dumps(value[key], ensure_ascii=False)))
+            if isinstance(value, dict) and b"\\ud" in raw.lower():  # The escape of every surrogate begins like this.
+                for key in value.keys() & text_keys:
+                    value[key] = json.loads(without_surrogates(json.dumps(value[key], ensure_ascii=False)))
             encode_sorted(value)  # Fails on a lone surrogate.
     except _UnsupportedError as error:
         problem = str(error)

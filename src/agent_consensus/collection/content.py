@@ -1,4 +1,14 @@
-"""Converts the content formats that several frameworks share to transcript entries."""
+"""Converts the content formats that several frameworks share to transcript entries.
+
+The integrations and `providers` use these functions for content blocks, MCP results and the items of OpenAI's Responses
+API. Each function decides how far voters may trust a piece of content:
+
+* A result that has its tool's name or call ID can count as trusted, if the policy file trusts that tool.
+* `untrusted` text has neither, so no tool's `trusted` label applies to it. Errors are recorded in this way.
+* A `gap` stands for content that the model read and voters cannot, such as an image or the pages of a web search.
+
+A *hosted* tool is one that the model provider runs.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 r"""Quoting of untrusted strings, so that two different strings never look the same.
 
+An approver must be able to tell an address from a look-alike with one Cyrillic letter, and must still be able to read
+a message in Russian. `quote` therefore escapes a character only where it could mislead.
+
 A quoted string is a JSON string with two additions:
 
 * `␣` stands for a space at either end of the string or next to another space.
@@ -188,7 +191,8 @@ def _letters(word: str, script: str) -> Iterator[tuple[str, bool]]:
         is_mark = unicodedata.category(char)[0] == "M"
         is_shown = _script(char) == script and (not is_mark or _can_attach(cluster, char))
         is_shown = is_shown and unicodedata.is_normalized("NFC", char)
-        cluster = "" if not is_shown else cluster + char if is_mark else char
+        extended = cluster + char if is_mark else char
+        cluster = extended if is_shown else ""
         yield char, is_shown
 
 

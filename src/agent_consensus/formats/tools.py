@@ -1,4 +1,9 @@
-"""The names of tools, the patterns that restrictions match against them, and the size of a tool call."""
+"""The names of tools, the patterns that restrictions match against them, and the size of a tool call.
+
+The client, the sidecar and the voters all apply these rules, and must get the same result. A tool's name can begin with
+a *qualifier*, such as the MCP server in `bank.transfer`. A pattern may leave the qualifier out, so `transfer` and
+`trans*` both match that tool.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A transcript is the enforcement point's claim. It protects against a misled model, not against a compromised agent
 host. A permit request commits to the transcript's head, and the entries travel beside the request.
+
+The *head* is the digest of the previous head and the last entry, so it identifies the whole conversation. A sender can
+therefore name a beginning that the receiver already has, and send only the entries after it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The mapping between a Python call and the named values that voters see."""
+"""The mapping between a Python call and the named values that voters see.
+
+A policy refers to arguments by name, but Python code can pass them by position or leave them to a default. For
+`def pay(to, amount=5)`, `BoundCall` turns the call `pay("bob")` into `{"to": "bob", "amount": 5}`, and afterward turns
+the approved values back into a call. `protect` and the LangChain integration use it.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +120,7 @@ def forwarded_keywords(
         for name, parameter in signature.parameters.items():
             if name not in ignore and is_data(parameter.default):
                 keywords.setdefault(name, parameter.default)
+    # Try the call on each signature, from the outside in. A decorator passes on the keywords that it does not name.
     consumed: set[str] = set()
     for signature in signatures:
         own = _named_parameters(signature).keys()

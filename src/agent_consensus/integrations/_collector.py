@@ -1,4 +1,12 @@
-"""Keeps the histories of an integration's conversations, and passes a transcript on to sub-agents."""
+"""Keeps the histories of an integration's conversations, and passes a transcript on to sub-agents.
+
+Each `Enforcement` has one `Collector`, from which it gets the transcript for a permit request. An integration that sees
+the model's messages reports them with `update` or `store`. One that sees only its own tools, such as an MCP server,
+uses `exchanges`, `add_call` and `add_entries` instead.
+
+A message that cannot be read must not stop the agent, and must not go unnoticed either. It therefore becomes a *gap*,
+an entry that tells the voters that the model saw something that they cannot.
+"""
 
 from __future__ import annotations
 

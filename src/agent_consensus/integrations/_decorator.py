@@ -1,4 +1,9 @@
-"""The decorator `agent_consensus.protect`."""
+"""The decorator `agent_consensus.protect`, for tools that are plain functions or whose framework has no integration.
+
+`protect` checks its settings, and `_ProtectedFunction` builds the wrapper. On each call, the wrapper names the
+arguments (`_binding`), finds the conversation so far (`_function_transcripts`), gets a permit (`_common`), and runs the
+function with the approved values. There are four wrappers, because a function can be asynchronous, a generator or both.
+"""
 
 from __future__ import annotations
 

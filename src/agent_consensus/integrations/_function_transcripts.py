@@ -1,4 +1,12 @@
-"""The transcripts of functions with the decorator `agent_consensus.protect`."""
+"""The transcripts of functions with the decorator `agent_consensus.protect`.
+
+Voters need the conversation that led to a call, but a decorator sees only its own function. `FunctionTranscripts`
+therefore takes the first of these sources that exists:
+
+1. The `messages` that the application gave to `protect`.
+2. The transcript of the protected tool inside which the function is called.
+3. The earlier calls and results of protected functions in the same `conversation`, which this module records itself.
+"""
 
 from __future__ import annotations
 

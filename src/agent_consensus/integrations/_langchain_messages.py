@@ -1,4 +1,10 @@
-"""Collects the transcript of a LangChain agent from its state and its model requests."""
+"""Collects the transcript of a LangChain agent from its state and its model requests.
+
+`PermitMiddleware` reports each model request and each tool call to `LangChainCollector`, which keeps a `History` of
+what the model has read. Most of this module decides who wrote a message, because its class does not prove that: a
+`HumanMessage` can also be a summary, another agent's reply or a document that middleware has added. Such a message is
+recorded as untrusted text, since voters would otherwise take an instruction in it for the user's wish.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Copies of LangChain tools that request a permit after validation, and the hooks through which all others pass."""
+"""Puts the permit request between a LangChain tool's validation and its function.
+
+Middleware sees a call before LangChain has validated it, and validation can convert values and add defaults. Voters
+must judge the values that the function receives, so `_protect` makes a copy of the tool for one call. The copy's `_run`
+passes the validated values to a `Boundary`, which `langchain` implements, and which gets the permit and runs the tool.
+
+A tool's body can call further tools, and no middleware sees those *nested calls*. `intercept_nested_calls` therefore
+wraps the methods of LangChain through which every call passes.
+"""
 
 from __future__ import annotations
 

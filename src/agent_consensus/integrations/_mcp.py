@@ -1,4 +1,9 @@
-"""Behavior that the MCP proxy and the MCP server integration share. This module does not need the MCP SDK."""
+"""Behavior that the MCP proxy and the MCP server integration share. This module does not need the MCP SDK.
+
+Both sit on the server's side of the protocol, where they can neither pause nor end the agent's run. They report every
+refusal in a response, and a call that needs a review returns "pending" before the client times out. The model must then
+repeat the call to use the approval. `CallWaiter` does that waiting, and keeps a call pending between the attempts.
+"""
 
 from __future__ import annotations
 

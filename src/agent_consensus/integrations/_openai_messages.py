@@ -1,4 +1,10 @@
-"""Collects the transcript of a run of the OpenAI Agents SDK. The agents that a run hands off to share it."""
+"""Collects the transcript of a run of the OpenAI Agents SDK. The agents that a run hands off to share it.
+
+The SDK shows no single hook everything that the model reads, so `openai_agents` reports each turn in three parts: the
+offered tools to `before_turn`, the prompt and the input to `before_model`, and the response to `after_model`. A
+`_ModelTurn` on the run's context carries the facts from one part to the next. Only the input with which the run began
+can be the user's, so a user message that appears later is recorded as untrusted text.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
 """What the integrations share about runs that pause for a review.
 
+A framework can save a run while its tool call waits for approvers. If the user then sends a new message, that run is
+never resumed. `move_on` withdraws its call, so that approvers do not decide on it in vain, and `with_all_results` gives
+the model a result for the call, without which a provider would refuse the conversation.
+
 A **turn** is a part of a conversation that cannot end while one of its calls is paused. A model request in another turn
 therefore shows that the conversation has moved on, and that no resume will ask for the call again. The call's step
-names its turn, so any process can tell.
+(`ToolCall.step`) names its turn, so any process can tell.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Collects the transcript of a Pydantic AI run."""
+"""Collects the transcript of a Pydantic AI run.
+
+`PermitCapability` reports a run's messages twice for each model request: before history processors have trimmed them,
+and as the model receives them. `PydanticCollector` merges both into one `History`, from which each tool call gets its
+transcript. Tools can add user prompts and MCP servers can add instructions, so this module also works out which of
+those texts the user or the operator really wrote, and records the others as untrusted text.
+"""
 
 from __future__ import annotations
 

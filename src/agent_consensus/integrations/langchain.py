@@ -241,6 +241,7 @@ class PermitMiddleware(AgentMiddleware):
             raise
 
     def _locate(self, config: Mapping[str, Any]) -> _AgentPosition:
+        """Derive the calling agent's name and its conversation from LangGraph's configuration of the current task."""
         outer = _outer_call.get()
         metadata = config.get("metadata", {})
         graph = metadata.get("lc_agent_name")

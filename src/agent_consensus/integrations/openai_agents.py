@@ -288,7 +288,7 @@ class _AgentProtection:
         self.collector = OpenAICollector(enforcement.collector)
         self._inventory = inventory
         self.handovers: dict[tuple[str, bytes, str, str, str], HeldPermit | HeldError] = {}
-        """The outcomes that await an invocation, by run, context, tool, call ID and arguments."""
+        """What `needs_approval` hands over to a tool's invocation, by run, context, tool, call ID and arguments."""
 
     def install(self, agent: Agent[Any]) -> None:
         """Replace the agent's tools, handoffs and hooks. A second call affects only new ones."""

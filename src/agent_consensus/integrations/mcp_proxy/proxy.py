@@ -1,5 +1,9 @@
 """Decides which messages pass between an MCP client and an MCP server.
 
+`McpProxy` relays JSON-RPC messages in both directions, so that a server needs no change to be protected. Checking *the
+gate* means asking the sidecar whether a hold blocks the agent. A message that also needs a permit waits in its own
+task. The proxy records the tools, calls and results that pass, because they are the only transcript that it can offer.
+
 | Message | Check |
 |---|---|
 | `tools/call`, and any request that this module does not know | The gate and a permit |
@@ -120,10 +124,12 @@ class McpProxy:
         self._tasks = asyncio.TaskGroup()
         self._waiting: dict[str, _WaitingMessage] = {}
         self._forwarded: dict[str, tuple[Message, _InputRound | None, str]] = {}
+        """Each request that the server has not answered, with its round of input and its ID in the transcript."""
         self._inputs_by_state: dict[bytes, list[Message]] = {}
         self._server_requests: dict[str, Message] = {}
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
         self._list_version = 0
+        """The number of times that the server has announced a change of its tools."""
         self._recorded_version: int | None = None
         self._has_lost_declaration = False
         self._listing = asyncio.Lock()

@@ -1,6 +1,11 @@
-"""The status list cache on a host, and the check of the age of a status list.
+"""The directory in which a host keeps the status list, and the rules for when that list can be trusted.
 
-`acp sidecar` writes the cache directory, and gates read it.
+`acp sidecar` writes the directory, and gates in any process read it. A valid signature is not enough for a gate,
+because an old list lacks the newest holds. `require_fresh` therefore checks the list's age, and `preference` says which
+of two lists a host keeps.
+
+A cluster that restarts from a disk snapshot can also forget holds, which is called a *rollback*. A host that notices
+one records it in the directory, so that its gates keep blocking all agents after a restart.
 """
 
 from __future__ import annotations
@@ -221,6 +226,7 @@ class StatusListCache:
         draft.replace(self.path / name)
 
     def _retire(self, referenced: Collection[str], keep_seconds: float) -> None:
+        """Retire the files that are no longer referenced, and delete those that were retired long enough ago."""
         now_ms = 1000 * time.monotonic()
         for name in self._written:
             self._retired_bytes -= self._retired.pop(name, (0, 0))[1]

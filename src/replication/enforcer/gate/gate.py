@@ -1,4 +1,13 @@
-"""The gate: a local check of whether an agent may run, based on the cached status list."""
+"""The gate: a local check of whether an agent may run, based on the cached status list.
+
+When the voters quarantine an agent, their decision has to stop it on its own host. The decision becomes a *hold* in the
+status list, which a quorum signs and `sync` copies to a directory on every host. `Gate` reads that directory, so a
+check needs no network. The sidecar checks the gate for each tool call, and the supervisor ten times per second.
+
+The list consists of several files, so that a new hold changes only a few of them. The *head file* has the signatures
+and the digest of an index, which has the digest of each *bucket*. An agent's name selects the bucket with its holds.
+The gate verifies the head file whenever that file changes, and reads a bucket only when it first needs it.
+"""
 
 from __future__ import annotations
 
@@ -258,7 +267,8 @@ class Gate:
             report = self._read_head()
             if self._directory.is_rolled_back(report):
                 raise rollback_error(report)
-            head = version, report if head is None or preference(report) > preference(head[1]) else head[1]
+            # Keep the better list, because putting an old head file back must not end a hold.
+            head = version, (report if head is None or preference(report) > preference(head[1]) else head[1])
             self._head = head
         require_fresh(head[1])
         return head[1]
@@ -282,11 +292,12 @@ class Gate:
         return contents
 
     def _holds(self, contents: _ParsedStatusList, name: str) -> list[Hold]:
+        """Return the holds on exactly this name. A bucket that is a `Split` only refers to smaller buckets."""
         digest = contents.digests[bucket_of(name)]
         depth = 0
         while isinstance(bucket := self._bucket(contents, digest), Split):
             digest = bucket.branches[branch_of(name, depth)]
-            depth = depth + 1
+            depth += 1
         return bucket.get(name, [])
 
     def _bucket(self, contents: _ParsedStatusList, digest: str) -> dict[str, list[Hold]] | Split:

@@ -3,6 +3,11 @@
 Each source has its own task, and a version is used only when all its files have arrived. A source that is slow,
 outdated or compromised therefore delays no other source. Publishers, agent hosts, executors and `acp doctor` all use
 this module.
+
+`StatusListSync.pull` is one download. It fetches the signed head file, and then the *epoch proofs*, which lead from the
+genesis file to the current voters and so say whose signatures count. Only if the list is at least as new as the current
+one does it fetch the bucket files with the holds. On the way, it notices a *rollback*: a cluster that has lost blocks
+which this host has already seen.
 """
 
 from __future__ import annotations

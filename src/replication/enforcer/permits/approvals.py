@@ -1,4 +1,12 @@
-"""An enforcer's requests about calls that need the ledger: submitting, waiting for and withdrawing them."""
+"""Sends the voters the tool calls that their verdicts alone cannot settle, and asks what has become of them.
+
+Most calls never reach the audit log. Two kinds do: a call that needs a review becomes a proposal on which approvers
+decide, and a call under a limit must be *charged*, which adds it to the limit's total. In both cases, the enforcer
+submits the `Permit` with the signed verdicts, and repeats that request until the answer is final. The *ledger*, which
+is the state that all nodes compute from the log, then has the result.
+
+Any one voter may lie about that result, so `Approvals` believes only a proof or the same answer from f + 1 voters.
+"""
 
 from __future__ import annotations
 
@@ -167,8 +175,8 @@ class Approvals:
                     errors[voter.id] = str(error)
                 review = self._agreed(statuses, voters)
                 # The next voter may be less busy, or have more room. The last f voters may never respond.
-                is_open = permit.is_limited or (review is not None and review.is_unproposed and not review.is_full)
-                if review is not None and (not is_open or len(statuses) >= voters.n - voters.max_faulty):
+                could_change = permit.is_limited or (review is not None and review.is_unproposed and not review.is_full)
+                if review is not None and (not could_change or len(statuses) >= voters.n - voters.max_faulty):
                     return review
         is_pending = sum(status.decision is Decision.PENDING for status in statuses.values()) > voters.max_faulty
         return ReviewStatus(Decision.PENDING) if is_pending else ReviewStatus(None, reasons=errors)
@@ -187,16 +195,15 @@ class Approvals:
         counts = Counter(
             (item.decision, item.proposal_id, item.deadline_ms, item.cause, item.is_full) for item in statuses.values()
         )
-        for (decision, proposal_id, deadline_ms, cause, is_full), count in counts.most_common(1):
-            if count <= voters.max_faulty:
-                return None
-            if decision is Decision.PENDING:
-                return ReviewStatus(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
-            if decision is Decision.REJECTED:
-                return self._rejected(proposal_id, statuses, voters)
-            reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
-            return ReviewStatus(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
-        return None
+        if max(counts.values(), default=0) <= voters.max_faulty:
+            return None
+        (decision, proposal_id, deadline_ms, cause, is_full), _ = counts.most_common(1)[0]
+        if decision is Decision.PENDING:
+            return ReviewStatus(decision, proposal_id, deadline_ms=deadline_ms, is_full=is_full)
+        if decision is Decision.REJECTED:
+            return self._rejected(proposal_id, statuses, voters)
+        reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
+        return ReviewStatus(Decision.NO_QUORUM, proposal_id, reasons=reasons, cause=cause)
 
     def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus], voters: Epoch) -> ReviewStatus:
         for status in statuses.values():

@@ -1,4 +1,7 @@
-"""Gets the ledger to charge a call to its limits, if no voter objects to the call (PROTOCOL.md §17.9).
+"""Has a tool call counted toward its limits, such as 1,000 euros of refunds per day (PROTOCOL.md §17.9).
+
+All nodes must agree on a limit's total, so a quorum's verdicts are not enough for such a call. The enforcer submits the
+verdicts, and a block adds the call to the total, which is called *charging* it. The proof of that completes the permit.
 
 Such a call is never stored. Only the coroutine that created its request knows the nonce, so no other caller can use its
 permit. If that coroutine or its process ends, the tool does not run, but the charge still counts.
@@ -31,6 +34,7 @@ class Charging:
     def __init__(self, approvals: Approvals) -> None:
         self._approvals = approvals
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
+        """The semaphore of each account, and under the empty name the one that all accounts share."""
 
     async def submit(self, permit: Permit, voters: Callable[[], Epoch]) -> ReviewStatus:
         """Submit the verdicts on a call until the ledger has charged or refused it, or the time is over.

@@ -1,4 +1,12 @@
-"""Counts the voters' verdicts on permit requests. This module does no I/O."""
+"""Counts the voters' verdicts on permit requests. This module does no I/O.
+
+The enforcer asks all voters at once, and has to decide from their signed answers, of which up to f can be lies or
+missing. A quorum of `allow` verdicts is the permit. With `limited`, a voter allows the call if it fits its limits, and
+with `review`, it wants a human to decide. The enforcer submits a quorum of such verdicts to the cluster.
+
+`OpenRequests` receives the messages from `transport`, verifies their signatures, and gives each verdict to the
+`VerdictCollector` of its request. A voter signs many verdicts at once, so a verdict is kept as a position in its batch.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +69,7 @@ class VerdictCollector:
         newest_hold_height: The height of the newest hold on the agent, or 0. A voter that has not yet applied that
             hold cannot allow the call.
         transcript: The transcript to which the request commits, or None.
+        review_key: The secret without which no voter can propose the call for review.
     """
 
     __slots__ = (

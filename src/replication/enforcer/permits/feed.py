@@ -40,7 +40,9 @@ LONG_POLL_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 0.25
 """The pause after a long poll that brought no decision."""
 
-_PROSE_ESCAPE: Final = re.compile(r"\\(?:\\|(n)(?:\\n)*|[uU](201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))")
+_PROSE_ESCAPE: Final = re.compile(
+    r"\\(?:\\|(?P<line_break>n)(?:\\n)*|[uU](?P<code>201[3489cde]|2026|0001f[3-9][0-9a-f]{2}))"
+)
 """The quoted form of a backslash, of line breaks, and of typographic punctuation or an emoji."""
 
 
@@ -203,7 +205,9 @@ def _as_prose(value: str) -> str:
     """Make a quoted string of several words readable. A value without an origin also appears in its exact form."""
 
     def unescape(match: re.Match[str]) -> str:
-        return "\n    | " if match[1] else chr(int(match[2], 16)) if match[2] else match[0]
+        if match["line_break"]:
+            return "\n    | "
+        return chr(int(match["code"], 16)) if match["code"] else match[0]
 
     return _PROSE_ESCAPE.sub(unescape, value) if value.startswith('"') and " " in value else value
 

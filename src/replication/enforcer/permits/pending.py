@@ -14,7 +14,11 @@ from the same step of a run.
 
 A call that lacks only its user's confirmation is pending in the store alone, and approvers never see it.
 
-A call that finds no free slot for its review is withdrawn at once, and its model reads "retry later".
+An account may have only so many calls pending, and each takes one *slot*. A call that finds no free slot is withdrawn
+at once, and its model reads "retry later".
+
+A *step* is the point in an agent's run that made the call (`ToolCall.step`). An application can resume one paused run
+twice, and the step is how the enforcer tells that from a model that asks for the same call again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The checks on a permit at the moment of its use. This module does no I/O."""
+"""The checks on a permit at the moment of its use, which is called *redeeming* it. This module does no I/O.
+
+Much can change while a human reviews a call, so `PendingCalls` checks the permit just before it lets the tool run. The
+permit must not have expired, and if the agent has a hold, a quorum must have known that hold when it judged the call.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The checks and the errors with which the enforcer refuses a tool call.
 
-The agent's model reads the messages of these errors.
+The agent's model reads the messages of these errors, so a faulty voter could use its reason to inject a prompt.
+`pending_error` and `rejection_error` therefore quote a voter's reason only if f + 1 voters gave the same one.
 """
 
 from __future__ import annotations

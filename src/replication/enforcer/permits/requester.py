@@ -1,4 +1,9 @@
-"""Turns a tool call into a permit request, and the voters' verdicts into a permit. This module stores nothing."""
+"""Turns a tool call into a permit request, and the voters' verdicts into a permit. This module stores nothing.
+
+This is the whole path of an ordinary call: check the gate, ask all voters, and check the gate again. The request is
+repeated if the verdicts settle nothing because the voters are changing to a new epoch, or because a call under a limit
+could not be charged (see `charging`), as when another call has just taken the rest of the limit.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +138,7 @@ class PermitRequester:
         status = require_running(self._gate, call)
         if call.tool == RESERVED_TOOL:
             raise call_error(InvalidToolCallError, call, "this name is reserved. Rename the tool")
-        random = os.urandom(48).hex()
+        random = os.urandom(48).hex()  # One system call yields the nonce and two secret keys, of 16 bytes each.
         withdrawal_key = random[32:64]
         review_key = random[64:]
         transcript = None if call.transcript is None else limited(call.transcript)

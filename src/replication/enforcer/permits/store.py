@@ -1,8 +1,12 @@
 """An enforcement point's durable state: the calls that went to approvers, or to the user for confirmation.
 
+A review can outlast both the agent's process and the sidecar's, so these calls are kept in a SQLite file. A repeated
+request finds its call by `ToolCall.key`. The table `calls` has the whole `StoredCall` as JSON in its last column, and
+copies of the fields that queries need in the others (see `_save`).
+
 The store ensures that an approval is used at most once, so a store that has lost data must not be trusted for older
-approvals. It therefore keeps the time `replaced_ms`. An approval from before that time may have been redeemed in a file
-that was since deleted or overwritten with a backup.
+approvals. The table `horizon` therefore keeps the time `replaced_ms`. An approval from before that time may have been
+redeemed in a file that was since deleted or overwritten with a backup.
 """
 
 from __future__ import annotations
@@ -517,7 +521,10 @@ def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> 
 
 
 def _require_slot(database: sqlite3.Connection, call: StoredCall, account: str | None, slots: int) -> None:
-    """Count the calls that ask the user, which the ledger never sees. Without any, the ledger alone assigns slots."""
+    """Raise `NoSlotError` if the account has too many pending calls, including those that ask the user.
+
+    The ledger never sees a call that asks the user, so the store must count. Without such calls, the ledger decides.
+    """
     query = """
         SELECT count(*), total(status <> 'pending') FROM calls
         WHERE account = ? AND key <> ? AND deadline_ms > ?

@@ -1,4 +1,9 @@
-"""Submits, looks up and withdraws stored calls at the voters, and records the results in the store."""
+"""Submits, looks up and withdraws stored calls at the voters, and records the results in the store.
+
+A pending call exists in two places: in this host's store, and as a proposal that approvers see. A client can disconnect
+or the voters can be down between the two updates, which would leave approvers with a call that can no longer run. This
+module therefore finishes such work in its own tasks, and repeats a withdrawal until it arrives or the call has expired.
+"""
 
 from __future__ import annotations
 

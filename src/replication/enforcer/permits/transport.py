@@ -1,4 +1,10 @@
-"""The gRPC streams over which an enforcer requests permits from all voters."""
+"""The gRPC streams over which an enforcer requests permits from all voters.
+
+Every tool call waits for this module, so it keeps one stream open to each voter, and sends the requests of concurrent
+calls in shared messages. `PermitTransport` gives each request to all streams, and ends the requests that time out.
+Each `_VoterStream` writes and reads on its own, so a slow or dead voter does not delay the others. `collector` counts
+the verdicts that come back, and `uploads` chooses the parts of transcripts that travel with the requests.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +84,7 @@ class _VoterStream:
         self.refused_until = 0.0
         """The monotonic time until which calls failed because the voter refused to sign, as in a new epoch."""
         self._outstanding = 0
+        """The number of sent requests whose verdicts have not arrived."""
         self._skew_ms = 0
         """The minimum amount by which the voter's clock is ahead. No delay can increase it."""
         self._uploads = uploads
@@ -202,7 +209,8 @@ class _VoterStream:
             verdicts = response.verdicts
             self._skew_ms = max(0, response.clock_ms - host_time_ms())
             self._outstanding -= self._on_verdicts(verdicts, self._skew_ms) if verdicts else 0
-            self._allowed_notices -= len(response.missing_transcripts) or not verdicts
+            # Count each request for a transcript. A response with neither such a request nor a verdict counts once.
+            self._allowed_notices -= max(len(response.missing_transcripts), 0 if verdicts else 1)
             if self._outstanding < 0 or self._allowed_notices < 0:  # Otherwise one voter could flood the enforcer.
                 raise ResponseError("the voter sent more verdicts than were requested")
             now = time.monotonic()
@@ -214,7 +222,7 @@ class _VoterStream:
 
 def verdict_seconds(rules: ClusterRules) -> float:
     """Return how long an enforcer waits for verdicts, which leaves a third of a permit's lifetime for using it."""
-    return rules.permit_ttl_ms / 1500
+    return rules.permit_ttl_ms / 1500  # Two thirds of the lifetime, in seconds.
 
 
 class PermitTransport:

@@ -1,5 +1,8 @@
 """Decides which transcript entries an enforcer sends to one voter, and in which order. This module does no I/O.
 
+Voters judge a call by its transcript, the conversation that led to it, which can have megabytes. A permit request has
+only the transcript's *head*, a digest of all its entries, and voters cache the entries themselves.
+
 Each permit request is followed by an upload of the entries that the voter has not been sent yet, so the usual call
 needs no extra round trip. Uploads start only after the voter has declared that it reads transcripts. A voter that has
 lost a transcript can ask for it again, once per request and within a rate limit. Nothing else that a voter does, such

@@ -1,7 +1,8 @@
 """The interface between the sidecar and its adapters.
 
-An adapter is a module that defines `Route` objects. Before a route's handler runs, the server has authenticated the
-caller, checked the caller's quotas and read the bounded body. A handler then has three steps:
+An adapter translates one kind of client's HTTP requests into tool calls: `native` serves agents, and `forward_auth`
+serves gateways. It is a module that defines `Route` objects. Before a route's handler runs, the server has
+authenticated the caller, checked the caller's quotas and read the bounded body. A handler then has three steps:
 
 ```python
 def _read_call(body: bytes) -> ToolCall:      # pure, because it may run in another thread

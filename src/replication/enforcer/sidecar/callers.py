@@ -3,6 +3,9 @@
 A caller never chooses its name. The listener or a token fixes the name, and the caller can only append sub-agent parts.
 The exceptions are the callers that the operator trusts to name agents: the holder of a gateway token, and the sidecar's
 own user at a socket for any agent.
+
+`server` calls `authenticate` for each request. The resulting `SidecarCaller` has the caller's *family*, which is an
+agent together with its sub-agents, and the *account* toward whose quotas the request counts.
 """
 
 from __future__ import annotations
@@ -111,8 +114,8 @@ def presumed_account(data: bytes, listener: ListenerSettings, tokens: TokenStore
     if not listener.needs_token:
         return listener.agent or EVERY_TARGET
     token = TOKEN.search(data.decode("latin-1"))
-    grant = tokens.look_up(token[0]) if token and tokens else None
-    return "" if grant is None else _caller_of(grant).account
+    identity = tokens.look_up(token[0]) if token and tokens else None
+    return "" if identity is None else _caller_of(identity).account
 
 
 def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens: TokenStore | None) -> SidecarCaller:
@@ -129,8 +132,8 @@ def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens
             "acp sidecar --listen without --agent"
         )
     token = path.removeprefix("/").partition("/")[0] if listener.is_forward_auth else _bearer_token(headers)
-    grant = _grant(token, listener, tokens)
-    caller = ANY_AGENT if grant is None else _caller_of(grant)
+    identity = _proven_identity(token, listener, tokens)
+    caller = ANY_AGENT if identity is None else _caller_of(identity)
     names = header_values(headers, AGENT_HEADER)
     if not names:
         return caller
@@ -142,24 +145,24 @@ def authenticate(path: str, headers: Headers, listener: ListenerSettings, tokens
     return SidecarCaller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
 
 
-def _caller_of(grant: TokenIdentity) -> SidecarCaller:
-    if grant.is_gateway:
-        return SidecarCaller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
-    return SidecarCaller(grant.name, grant.name, grant.name.count("/") + 1)
+def _caller_of(identity: TokenIdentity) -> SidecarCaller:
+    if identity.is_gateway:
+        return SidecarCaller(EVERY_TARGET, f"{EVERY_TARGET}/{identity.name}", MAX_PARTS)  # No agent can have this name.
+    return SidecarCaller(identity.name, identity.name, identity.name.count("/") + 1)
 
 
-def _grant(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> TokenIdentity | None:
+def _proven_identity(token: str | None, listener: ListenerSettings, tokens: TokenStore | None) -> TokenIdentity | None:
     """Return the identity that the listener or the token proves, or None if the listener lets the caller choose."""
     if token is None and not listener.needs_token:
         return None if listener.agent is None else TokenIdentity(listener.agent)
-    grant = tokens.look_up(token) if token and tokens else None
-    if grant is None:
+    identity = tokens.look_up(token) if token and tokens else None
+    if identity is None:
         problem = "the sidecar needs a token" if token is None else "the sidecar token is unknown or revoked"
         place = "as the first part of the path" if listener.is_forward_auth else "as Authorization: Bearer TOKEN"
         raise NotAuthenticatedError(f"{problem}. Create a token with acp sidecar token AGENT, and send it {place}")
-    if listener.agent is not None and grant != TokenIdentity(listener.agent):
+    if listener.agent is not None and identity != TokenIdentity(listener.agent):
         raise NotAuthenticatedError(f"this listener serves only {listener.agent}, but the token is for another caller")
-    return grant
+    return identity
 
 
 def _bearer_token(headers: Headers) -> str | None:

@@ -1,6 +1,8 @@
 """The sidecar's native HTTP API, its health endpoint and its OpenAPI document.
 
-`agent_consensus.protocol` defines the messages.
+This is the adapter that `PermitClient` and the clients in other languages use. `_OPERATIONS` lists the routes, of which
+`/v1/permit` is the main one. Each handler parses a message from `agent_consensus.protocol`, and leaves the work to
+`AdapterRequest`. The handlers' docstrings are published as the summaries in the OpenAPI document.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The sidecar's ASGI application, which authenticates each request and counts it toward the caller's account."""
+"""The sidecar's ASGI application, which authenticates each request and counts it toward the caller's account.
+
+Many agents can share one sidecar, and any of them may be under an attacker's control. Before an adapter sees a request,
+the server therefore identifies the caller and bounds the number and the size of its open requests, so that one agent
+cannot take the memory that the others need. `SidecarServer._handle` has these steps in order.
+"""
 
 from __future__ import annotations
 

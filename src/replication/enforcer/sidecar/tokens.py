@@ -59,16 +59,16 @@ class TokenStore:
 
     def look_up(self, token: str) -> TokenIdentity | None:
         """Return the identity that a token proves, or None if the token is unknown, revoked or unreadable."""
-        return _read_grant(self._file_of(token)) if TOKEN.fullmatch(token) else None
+        return _read_identity(self._file_of(token)) if TOKEN.fullmatch(token) else None
 
     def grants(self) -> dict[Path, TokenIdentity]:
         """Return the identity of every valid token, by the token's file."""
         files = self.path.iterdir() if self.path.exists() else ()
-        return {file: grant for file in files if (grant := _read_grant(file)) is not None}
+        return {file: identity for file in files if (identity := _read_identity(file)) is not None}
 
     def revoke(self, name: str) -> int:
         """Revoke all tokens for exactly this name, and return their number."""
-        files = [file for file, grant in self.grants().items() if grant.name == name]
+        files = [file for file, identity in self.grants().items() if identity.name == name]
         for file in files:
             file.unlink(missing_ok=True)
         if files:
@@ -85,9 +85,9 @@ class TokenStore:
         return self.path / f"{sha256(token.encode()).hexdigest()}.json"
 
 
-def _read_grant(file: Path) -> TokenIdentity | None:
+def _read_identity(file: Path) -> TokenIdentity | None:
     try:
-        grant = msgspec.json.decode(file.read_bytes(), type=TokenIdentity)
+        identity = msgspec.json.decode(file.read_bytes(), type=TokenIdentity)
     except (OSError, msgspec.DecodeError):
         return None
-    return grant if is_agent(grant.name) else None
+    return identity if is_agent(identity.name) else None

@@ -201,8 +201,8 @@ class ProcessTree:
             received = signal.sigwaitinfo(BLOCKED)
             if received.si_signo in FORWARDED:
                 with suppress(BlockingIOError):
-                    to_group = received.si_code == SENT_BY_KERNEL
-                    os.write(self._to_keeper, bytes([received.si_signo | _TO_GROUP * to_group]))
+                    flag = _TO_GROUP if received.si_code == SENT_BY_KERNEL else 0
+                    os.write(self._to_keeper, bytes([received.si_signo | flag]))
             os.kill(self._child, signal.SIGCONT)  # Wake the keeper, even if another process has stopped it.
         self._kill()
         os._exit(self.exit_code or 0)
@@ -325,7 +325,7 @@ class ProcessTree:
                 except PermissionError:
                     if not self._cgroup and pid not in self._out_of_reach:
                         logger.error(
-                            ("cannot signal process %d because it belongs to another user. Run the supervisor as root"),
+                            "cannot signal process %d because it belongs to another user. Run the supervisor as root",
                             pid,
                         )
                     self._out_of_reach.add(pid)
