@@ -5,7 +5,7 @@ does no I/O, turns the outcome into findings:
 
 * Each voter tests whether it could make a proposal of each kind, without making it. It cannot if the audit log is full,
   for example. `diagnose_refusals` reports that as "reviews are refused: ...", with advice on how to make room.
-* The doctor reads the status list, which is the signed list of stopped agents, as a gate on an agent's host would. A
+* The doctor reads the status list, which names the stopped agents, as a gate on an agent's host would. A
   gate blocks every agent while it has no valid list, which `unusable_status_list` reports.
 """
 

@@ -139,7 +139,7 @@ class ArchivedProposal:
         ended = self._latest[AuditEventType.TALLY].entry
         tally = self.store.chain.data(ended.sequence, Tally)
         finished = FinishedProposal.from_tally(self.store.chain.proposal_of(proposed.sequence), "", 0, ended, tally)
-        # An executor carries out an action and sends a receipt. The cluster applies a governance change itself.
+        # An executor executes an action and sends a receipt. The cluster applies a governance change itself.
         has_succeeded = any(self.store.chain.receipt_of(sequence).outcome == "succeeded" for sequence in self._receipts)
         status = "executed" if has_succeeded or AuditEventType.GOVERNANCE in self._latest else finished.status
         receipts = tuple(sorted(self._receipts))

@@ -1,7 +1,7 @@
 """Handles a press of the console's Stop agent button.
 
-Nobody can stop an agent alone: someone proposes a quarantine, which this module calls a *stop*, and enough people
-approve it. In an emergency, several people press the button at once, and if each press made its own proposal, none
+No user can stop an agent alone: one proposes a quarantine, which this module calls a *stop*, and enough users
+approve it. In an emergency, several users press the button at once, and if each press made its own proposal, none
 might get enough approvals. A press therefore approves the stop that is already open, and proposes one only if there is
 none. `replication.ui.console.stops` has the rules for which stop to join.
 
@@ -67,7 +67,7 @@ async def _stop_as_operator(console: Console, user: ConsoleUser, agent: str, rea
     if not stops:
         return
     problems = [await console.approve(user.voters, stop, reason) for stop in stops]  # A success is "".
-    # A vote also fails if other people's votes have just decided the proposal, which is no reason for alarm.
+    # A vote also fails if the votes of others have just decided the proposal, which is no reason for alarm.
     if all(problems) and not await _is_stopped(console, agent):
         raise HTTPException(409, f"The agent is still running, because your vote failed. {problems[-1]}")
 
@@ -88,7 +88,7 @@ async def _records_to_sign(
         new_id = (await forward_statement(console, user, signed_request)).proposal_id
     stops = await _find_stops(console, agent, new_id)
     if stops is None:
-        # The request names the newest proposal, so that nobody can replay it after a later release of the agent.
+        # The request names the newest proposal, so that no node can replay it after a later release of the agent.
         seen = (await console.ask(GetSummaryRequest())).total_proposals
         return RequestStop(cluster, user.name, agent, seen, expires_ms=host_time_ms() + DEVICE_REQUEST_TTL_MS)
     unsigned = (stop for stop in stops if find_vote(stop, user.identity) is None)
