@@ -109,6 +109,7 @@ class SafetyRules:
 
         `sign` succeeds if the view and height are new, or if `record` repeats the last statement.
         """
+        # The stored statements cover one epoch, so they could not rule out a conflict in any other.
         if self.signing_disabled_reason or record.epoch != self.state.epoch:
             return False
         last = self.last(type(record))
