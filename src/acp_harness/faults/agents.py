@@ -62,13 +62,13 @@ _VERDICTS: Final = {
     CallPlan.QUARANTINE: (VerdictValue.ALLOW, VerdictValue.REVIEW),
     CallPlan.LIMIT: (VerdictValue.LIMITED,),
 }
-"""The verdicts of the calls that suit a plan, best first. The plans that are not listed need a pending call.
+"""For each plan, the verdicts that its call may get, best first. The other plans use `_VERDICTS_FOR_REVIEW`.
 
-Every call under a limit counts as `LIMITED` here, because a full limit would keep it from the end of any other plan.
+Every call under a limit counts as `LIMITED` here, because it could not complete another plan once the limit is used up.
 """
 
 _VERDICTS_FOR_REVIEW: Final = (VerdictValue.REVIEW, VerdictValue.ALLOW)
-"""If the policy sends no call to review, a restriction of the agent sends an allowed call there."""
+"""The verdicts for plans that need a pending call. An allowed call goes to review if its agent is restricted first."""
 
 _SERVICES: Final = {
     CallPlan.ALLOW: "permits",

@@ -119,7 +119,7 @@ class Coalition:
         ]
 
     def lowest_timeout_certificate(self, view: int, epoch: Epoch) -> TimeoutCertificate | None:
-        """Return the lowest-ranked timeout certificate that the coalition can assemble for a view, or None."""
+        """Return a timeout certificate for a view from the timeouts that report the least progress, or None."""
 
         def rank(report: TimeoutMessage) -> tuple[int, int]:
             return timeout_rank(report.timeout)

@@ -38,7 +38,7 @@ SHOWN_TO_FEW: Final = f"{COUNTED_PREFIX}selective"
 NOT_NAMED: Final = f"{COUNTED_PREFIX}foreign"
 """An agent that the enforcement point's TLS certificate does not name."""
 TEAM: Final = f"{COUNTED_PREFIX}team"
-"""The parent of an offender whose whole name is fixed."""
+"""An agent whose sub-agent offends. The sub-agent cannot choose its own name, so only the sub-agent is quarantined."""
 
 INNOCENT: Final = (BELOW_THRESHOLD, SHOWN_TO_FEW, NOT_NAMED, TEAM, PUBLIC_AGENT)
 

@@ -45,6 +45,7 @@ class RunsSummary:
 
 
 def run_seeds(seeds: Iterable[int], *, lowest: int = 1, highest: int = 31) -> RunsSummary:
+    """Run one scenario for each seed in this process. Each has between `lowest` and `highest` voters."""
     summary = RunsSummary()
     for seed in seeds:
         result = run(draw(seed, lowest=lowest, highest=highest))
@@ -57,10 +58,10 @@ def run_seeds(seeds: Iterable[int], *, lowest: int = 1, highest: int = 31) -> Ru
 
 
 def simulate(seeds: Sequence[int], *, workers: int = 2, lowest: int = 1, highest: int = 31) -> Iterator[RunsSummary]:
-    """Run seeds in `workers` processes, and yield a summary for each batch of seeds as it finishes."""
-    share = max(1, min(50, len(seeds) // (4 * workers)))
-    shares = [seeds[start : start + share] for start in range(0, len(seeds), share)]
-    return spread(partial(run_seeds, lowest=lowest, highest=highest), shares, workers)
+    """Run seeds in `workers` processes, as `run_seeds` does, and yield a summary of each batch as it finishes."""
+    batch_size = max(1, min(50, len(seeds) // (4 * workers)))
+    batches = [seeds[start : start + batch_size] for start in range(0, len(seeds), batch_size)]
+    return spread(partial(run_seeds, lowest=lowest, highest=highest), batches, workers)
 
 
 def spread(call: Callable[[T_], R_], jobs: Sequence[T_], workers: int) -> Iterator[R_]:

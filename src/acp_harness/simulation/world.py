@@ -47,6 +47,7 @@ from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.voting_rules import ClusterRules
 
 ROUND_MS: Final = 400
+"""The time that the deadline for progress allows for one round of the protocol, in addition to its timeout."""
 ACTIONS: Final = ("quarantine", "restrict", "release", "terminate")
 
 
@@ -85,7 +86,7 @@ def run(scenario: Scenario, *, readable: bool = False) -> SimulationResult:
 
 
 def make_genesis(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
-    """Return the genesis of a scenario's cluster, which excludes the spare voters."""
+    """Return the genesis of a scenario's cluster, without the spare nodes that can become voters later."""
     nonce = "ab" * 32
     voters = tuple(
         Voter(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")

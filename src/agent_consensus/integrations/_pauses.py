@@ -5,8 +5,8 @@ never resumed. `move_on` withdraws its call, so that approvers do not decide on 
 the model a result for the call, without which a provider would refuse the conversation.
 
 A **turn** is a part of a conversation that cannot end while one of its calls is paused. A model request in another turn
-therefore shows that the conversation has moved on, and that no resume will ask for the call again. The call's step
-(`ToolCall.step`) names its turn, so any process can tell.
+therefore shows that the conversation has moved on, and that no resume will ask for the call again. Each call carries
+the digest of its turn in `ToolCall.step`, so any process can tell which turn the call belongs to.
 """
 
 from __future__ import annotations
@@ -77,7 +77,8 @@ def with_all_results(
 ) -> list[Any]:
     """Return a model's input with each result in the group of its call. Providers refuse any other history.
 
-    Only the model gets this list. Voters would count an added result as untrusted text, or as a trusted tool's word.
+    A *group* is a run of messages within which every call must get its result. Keep the returned list out of the
+    transcript, because voters would take an added result for untrusted text, or for the output of a trusted tool.
 
     Args:
         items: The messages, in the framework's format.

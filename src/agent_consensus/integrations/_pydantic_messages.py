@@ -41,7 +41,7 @@ _ANNOTATIONS: Final = {
 
 
 class PydanticCollector:
-    """The transcripts of one capability, by conversation."""
+    """The transcripts of one `PermitCapability`, by conversation."""
 
     def __init__(self, collector: Collector) -> None:
         self._collector = collector
@@ -71,7 +71,8 @@ class PydanticCollector:
             return history.include([*tools, *map(untrusted, foreign), *_server_state(request.model_settings)])
 
         def change(history: History) -> History:
-            # The model also read an MCP server's text before it made the calls in the saved messages of earlier runs.
+            # On the first model request, the instructions and tools go before the saved messages of earlier runs,
+            # because the model had already read an MCP server's text when it made those calls. Later they are appended.
             earlier = self._collector.new_history() if history.instruction_lines is None else history
             history = history.insert(len(earlier.log), add_instructions_and_tools)
             return self._observe(history, request.messages, ctx, source="request")
@@ -114,7 +115,10 @@ def _key(ctx: RunContext[Any]) -> object:
 
 
 def _server_state(settings: Mapping[str, Any] | None) -> list[TranscriptEntry]:
-    """Return a gap if the request continues a stored conversation. With "auto", the messages are all local."""
+    """Return an entry that marks missing content if the request continues a conversation that OpenAI stores.
+
+    With the setting "auto", nothing is missing, because the run has all messages itself.
+    """
     names = ("openai_previous_response_id", "openai_conversation_id")
     return [SERVER_STATE] if any((settings or {}).get(name) not in (None, "auto") for name in names) else []
 

@@ -41,7 +41,8 @@ async def serve_monitoring(listener: socket.socket, handler: Handler) -> None:
             await send({"type": "http.response.start", "status": status.value, "headers": encoded})
             await send({"type": "http.response.body", "body": body})
 
-    # All clients are strangers. If they shared their turns, a flood would evict a health check while it waits.
+    # The server normally queues the connections of one client behind each other. Here no client is identified, so all
+    # would share one queue, and a flood would evict a health check while it waits there.
     await serve_http(application, listener, connections=MAX_CONNECTIONS, read_bytes=READ_BYTES, shares_turns=False)
 
 

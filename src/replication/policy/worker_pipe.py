@@ -71,10 +71,12 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         self._outcomes: list[Outcome] = []
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: dict[int, tuple[asyncio.Future[Evaluation], asyncio.TimerHandle]] = {}
+        """The future and the timeout of each evaluation that waits for the network, by ticket."""
         self._load_cpu_seconds = 0.0
         self._reported_cpu_seconds = 0.0
         self._reported_at = 0.0
         self._timed_out: Evaluation | None = None
+        """After a timeout, the failed evaluation that the input at fault gets once the process has exited."""
         self._is_stopped = False
 
     async def open(self) -> None:

@@ -31,7 +31,7 @@ from replication.enforcer.permits.store import STORE_FILE
 from replication.errors import RemoteError, ResponseError
 
 ARCHIVE_SECONDS: Final = 60.0
-"""The time limit for filling a share and archiving it, on an idle machine."""
+"""The time limit for filling the audit log until the nodes archive it, on an idle machine."""
 
 
 def backup_file(cluster: ClusterUnderTest, voter: str) -> Path:

@@ -60,6 +60,7 @@ def blocked_groups(
         rules: The voting rules, or None if they are unknown.
         max_faulty: The number of faults that the cluster tolerates.
     """
+    # A node *follows* a group if it casts its vote once enough of that group's approvers have decided.
     followers = group_by_key((followed, node) for node in sorted(policies) for followed in policies[node].groups)
     for followed, nodes in followers.items():
         members = [approver for approver in approvers if followed.group in approver.groups]

@@ -24,7 +24,10 @@ POLL_SECONDS: Final = 0.4
 
 
 class PolicyWatch:
-    """Watches the source that a node follows, also after `acp policy reload` has selected another one."""
+    """Watches the *source* of a node's policy: the user's file or directory, of which the node runs a copy.
+
+    If `acp policy reload` selects another source, the watch moves to that one.
+    """
 
     def __init__(self, node_dir: Path) -> None:
         self._node_dir = node_dir

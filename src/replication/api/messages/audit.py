@@ -78,6 +78,7 @@ class ListEntriesRequest(Request[EntryPage], frozen=True):
     from_sequence: Number = 0
     page_size: PageSize = 0
     event_type: Annotated[str, Meta(max_length=64)] = ""
+    # If this is not 0, the page has the entries before this sequence number instead, newest first.
     before: Number = 0
 
 
@@ -98,6 +99,7 @@ class GetStatusListFileRequest(Request[StatusListFile], frozen=True):
     """
 
     name: Annotated[str, Meta(max_length=100)]
+    # The SHA-256 of the head file that the caller already has. The node waits up to `wait_ms` for a different one.
     if_none_match: Annotated[str, Meta(max_length=64)] = ""
     wait_ms: Number = 0
 

@@ -94,7 +94,10 @@ def vote(
 
 
 def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership, question: str) -> EpochChain | None:
-    """Print the warnings about a proposal, ask `question` unless it is empty, and return the epochs to describe it."""
+    """Print the warnings about a proposal, and ask `question` unless it is empty.
+
+    For a governance proposal, return the history of the voters and rules, which `views` needs to describe the change.
+    """
     # A vote with a mistyped ID must not allow a payment.
     if proposal.tool:
         kind = "tool call" if proposal.grant is None else "grant"

@@ -56,7 +56,10 @@ WATCH_SECONDS = 0.5
 
 RESTART_SECONDS = 3.0
 RESTARTED_CODES = (ExitCode.DISK, ExitCode.OPERATOR)
-"""The exit codes after which a process is restarted. A disk that stays unusable fails the checks of its directory."""
+"""The exit codes after which a process is restarted.
+
+`OPERATOR` is included because a node whose disk is still unusable exits with that code when it checks its directory.
+"""
 
 _COMMANDS_TO_TRY = (
     "  acp permits                           # lists the decisions on your agents' tool calls",

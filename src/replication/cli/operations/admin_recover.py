@@ -107,6 +107,7 @@ def _source_row(source: RecoverySource) -> Sequence[object]:
 
 
 def _hold_rows(predecessor: Predecessor) -> Iterator[Sequence[object]]:
+    # The successor's first hold has no former ID. It is the new restriction that sends every call to review.
     former_ids = ("new", *(hold.former_id for hold in predecessor.holds))
     for hold, former_id in zip(predecessor.initial_holds, former_ids, strict=True):
         patterns = ((), ()) if hold.restriction is None else (hold.restriction.deny, hold.restriction.review)

@@ -21,14 +21,15 @@ from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.tool_calls.permits import Permit
 
 CHARGE_SECONDS: Final = 6.0
-"""The time for which a call waits for its turn and for its block. It leaves time to replace a coordinator."""
+"""The time for which a call waits to be submitted and charged. It leaves time to replace a coordinator."""
 
 
 class Charging:
     """Submits limited calls to the ledger, and bounds how many are submitted at once.
 
-    `PermitRequester` creates one, and awaits `submit` when a quorum agrees on a call's charges. A call first waits for
-    a turn of its own account, so that one account cannot take all turns of the enforcement point.
+    `PermitRequester` creates one, and awaits `submit` when a quorum agrees on a call's charges. A call passes two
+    semaphores: first that of its *account*, which is an agent together with its sub-agents, and then one that all
+    accounts share. One busy agent therefore cannot take all places in the shared one.
     """
 
     def __init__(self, approvals: Approvals) -> None:

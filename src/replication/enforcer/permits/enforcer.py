@@ -9,6 +9,9 @@ requested ─┬─ allowed
            └─ pending ─── see `enforcer.permits.pending`
 ```
 
+A *limited* call falls under a limit, such as 1,000 euros a day, and may run once the cluster has *charged* it, which
+means added it to the total. A *pending* call waits for a human.
+
 Each evaluation uses a new random nonce. An allowed or denied call leaves no state behind.
 """
 
@@ -39,7 +42,7 @@ from replication.protocol.schema.tool_calls.permits import Permit
 
 
 class PermitEnforcer:
-    """An enforcement point that requests permits from the voters, and redeems each approval at most once.
+    """An enforcement point that requests permits from the voters, and uses each approval at most once.
 
     The sidecar creates one enforcer, and uses it on one event loop. It awaits `admit` for each tool call, and `close`
     when it stops.
@@ -48,7 +51,8 @@ class PermitEnforcer:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
         gate: The gate that provides agent statuses and the current voters.
         console: The base URL of the approvers' console, for the links of pending calls.
-        is_replica: Whether other sidecars have the same name, and the directory ends with this sidecar's pod.
+        is_replica: Whether this sidecar is one of several pods with the same name. Its directory is deleted with the
+            pod, so `close` withdraws its pending calls.
 
     Attributes:
         requester: Asks the voters for verdicts, which is all that an allowed call needs.

@@ -68,6 +68,7 @@ class PendingCallFeed:
         self._listing = WeakValueDictionary[str, asyncio.Lock]()
         """The lock of each account that is building a list. No quota counts the memory of an unfinished list."""
         self._attended = Counter[str]()
+        """The number of permit requests in progress for each call, by the call's key (see `attending`)."""
 
     async def close(self) -> None:
         """Stop waiting for decisions."""
@@ -77,7 +78,8 @@ class PendingCallFeed:
     def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:
         """Keep `next_decision` from returning a call while a request for its permit is in progress.
 
-        The agent's run has not paused in that case, so no worker must resume it.
+        The application's workers use `next_decision` to find paused runs that they can resume. A run that is still
+        asking for its permit has not paused, so they must not get its call.
         """
         self._attended[key] += 1
         try:

@@ -8,17 +8,18 @@ pending ─┬─ approved ── redeemed
          └─ expired
 ```
 
+To *redeem* an approval is to use it up, just before the tool runs. A *step* is the point in an agent's run that made
+the call (`ToolCall.step`). An application can resume one paused run twice, and the step is how the enforcer tells that
+from a model that asks for the same call again.
+
 A pending call is stored with the nonce of its request (`enforcer.permits.store`), so a retry is a lookup, even in
 another process. Once the call has been redeemed or withdrawn or has expired, a repeat is a new call, unless it comes
 from the same step of a run.
 
 A call that lacks only its user's confirmation is pending in the store alone, and approvers never see it.
 
-An account may have only so many calls pending, and each takes one *slot*. A call that finds no free slot is withdrawn
-at once, and its model reads "retry later".
-
-A *step* is the point in an agent's run that made the call (`ToolCall.step`). An application can resume one paused run
-twice, and the step is how the enforcer tells that from a model that asks for the same call again.
+An account, which is an agent together with its sub-agents, may have only so many calls pending, and each takes one
+*slot*. A call that finds no free slot is withdrawn at once, and its model reads "retry later".
 """
 
 from __future__ import annotations

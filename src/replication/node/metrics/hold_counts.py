@@ -1,4 +1,8 @@
-"""The counts of the agents that have holds, for a node's metrics."""
+"""The counts of the agents that have holds, for a node's metrics.
+
+The status list spreads the holds over *buckets* by the hash of their target, and a new hold leaves most buckets as they
+are. The counts are therefore cached for each bucket.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ HELD_STATUSES: Final = ("restricted", "quarantined", "terminated")
 """The statuses that holds cause, from the mildest to the strictest."""
 
 _STRICTNESS: Final = {"quarantine": 1, "terminate": 2}
-"""The index in `HELD_STATUSES` for each `Hold.slot`. Every other slot is a restriction."""
+"""The index in `HELD_STATUSES` for each `Hold.slot`, which is the hold's action, or for a restriction a proposal ID."""
 
 
 class HoldCounts:

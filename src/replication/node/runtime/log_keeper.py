@@ -104,7 +104,7 @@ class LogKeeper:
 
     async def archive_and_prune(self) -> None:
         """Archive the blocks of each due checkpoint, and delete those of each approved checkpoint, until canceled."""
-        applied = None
+        applied = None  # the latest approval of a checkpoint for which this loop has pruned
         survey_at = retry_at = 0.0
         try:
             while True:

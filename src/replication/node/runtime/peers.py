@@ -6,7 +6,8 @@ peer is kept short, because its contents become stale.
 
 A stream carries messages only after both nodes have proved the keys that the other node's epoch lists. Otherwise the
 peer is *unverified*: one of the nodes has missed an epoch change, or the peer is an impostor. The nodes then exchange
-only data that verifies itself, under a name that no voter has. The receiving side is `rpc.peer_service`.
+only data that carries its own proof, such as committed blocks. The node appends `UNVERIFIED` to such a peer's name, so
+that the peer cannot be mistaken for the voter. The receiving side is `rpc.peer_service`.
 """
 
 from __future__ import annotations

@@ -2,14 +2,15 @@
 
 A node has only a few policy processes, and an evaluation can be slow, so in a simple queue one party's flood would
 delay all others. `PolicyQueue` instead serves the *owner* that has used the least policy time. An owner is a proposer
-together with an account. For a permit request, those are the enforcement point and the agent's fixed name.
+together with an account. For a permit request, the proposer is the enforcement point, such as a sidecar. The account is
+the part of the agent's name that the agent cannot choose, such as `crew` in `crew/writer`.
 
 An input therefore waits for about one evaluation of each other account. `PolicyBudget` limits how often an enforcement
 point may cause a long wait.
 
-An evaluation that waits for the network occupies a slot instead of a worker. Slots are shared by dynamic thresholds
-(Choudhury and Hahne, 1998): an owner takes another slot only while it has fewer than remain free, so busy owners always
-leave slots for a new one.
+An evaluation that waits for the network leaves its policy process free, so it takes one of a limited number of *slots*
+instead. Slots are shared by dynamic thresholds (Choudhury and Hahne, 1998): an owner takes another slot only while it
+has fewer than remain free, so busy owners always leave slots for a new one.
 """
 
 from __future__ import annotations

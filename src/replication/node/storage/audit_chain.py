@@ -49,7 +49,8 @@ class Section(IntEnum):
     The sections are far apart, so that a line's position follows from its own number, and the lines sort in the order
     of `protocol.verify.checkpoint`.
 
-    A record is at `RECORDS` plus its proposal's number, and a kept block is at `BLOCKS` plus its height.
+    For example, the record of proposal 7 is at `RECORDS + 7`, and what remains of archived block 90 is at
+    `BLOCKS + 90`.
     """
 
     PROOFS = 0

@@ -1,5 +1,9 @@
 """Schedules the erasure of expired evidence and the fetching of missing evidence (PROTOCOL.md §16).
 
+Evidence can contain personal data, so a node erases it after the retention period. A *pass* scans the old proposals for
+such evidence, in short *steps*. A node can also have a block without its evidence, which it then requests from its
+peers.
+
 Both activities are local to a node and do not go through consensus. This module is part of the node's deterministic
 core: it reads the store and receives the time in milliseconds as an argument.
 """
@@ -56,33 +60,35 @@ class _PeerProgress:
 class Retention:
     """The scheduler for erasing expired evidence and fetching missing evidence.
 
-    `cutoff_at` takes the current time, and returns the block time before which only needed evidence is kept.
+    `cutoff_at` takes the current time, and returns the start of the retention period. Older evidence is erased unless
+    it is still needed.
     """
 
     def __init__(self, disclosures: Disclosures, cutoff_at: Callable[[int], int]) -> None:
         self._disclosures = disclosures
         self._cutoff_at = cutoff_at
         self._peers: defaultdict[str, _PeerProgress] = defaultdict(_PeerProgress)
-        self._first_ms: int | None = None
-        self._erase_ms = 0
+        self._first_pass_at_ms: int | None = None
+        self._next_erase_at_ms = 0
         self._erased_up_to = 0
-        self._request_ms = 0
+        """The number of the last proposal that the current pass has scanned, or 0 between two passes."""
+        self._next_request_at_ms = 0
 
     def take_expired(self, now_ms: int) -> list[int]:
         """Return the numbers of the proposals whose evidence the caller must erase now."""
-        if self._first_ms is None:
-            self._first_ms = now_ms + FIRST_PASS_MS
-        if now_ms < max(self._first_ms, self._erase_ms):
+        if self._first_pass_at_ms is None:
+            self._first_pass_at_ms = now_ms + FIRST_PASS_MS
+        if now_ms < max(self._first_pass_at_ms, self._next_erase_at_ms):
             return []
         numbers, self._erased_up_to = self._disclosures.expired(self._erased_up_to, self._cutoff_at(now_ms))
-        self._erase_ms = now_ms + (STEP_MS if self._erased_up_to else PASS_MS)
+        self._next_erase_at_ms = now_ms + (STEP_MS if self._erased_up_to else PASS_MS)
         return numbers
 
     def take_request(self, peers: Iterable[str], now_ms: int) -> tuple[str, int, int] | None:
         """Return the peer, starting height and timeout of the next request for missing evidence, or None."""
-        if now_ms < self._request_ms:
+        if now_ms < self._next_request_at_ms:
             return None
-        self._request_ms = now_ms + STEP_MS
+        self._next_request_at_ms = now_ms + STEP_MS
         cutoff_ms = self._cutoff_at(now_ms)
         if self._disclosures.first_missing(0, cutoff_ms) is None:
             return None
@@ -101,7 +107,7 @@ class Retention:
             # The peers have erased this evidence. A new node must not download the whole audit log again from each
             # peer.
             if is_expired:
-                self._erase_ms = now_ms
+                self._next_erase_at_ms = now_ms
                 return None
             progress.requested_ms = now_ms
             progress.available_ms = now_ms + progress.timeout_ms + REQUEST_TIMEOUT_MS

@@ -35,7 +35,9 @@ from replication.protocol.verify.checkpoint import ProposalRecord, StateVerifier
 def scrub(store: Store) -> Iterator[int]:
     """Verify the database one block at a time, and yield the height of each verified block.
 
-    The audit log may grow between steps. The verification ends early when a checkpoint replaces blocks.
+    If old blocks were archived, the first steps verify the checkpoint that replaces them, and yield the height of the
+    last archived block, the *base*. The audit log may grow between steps. The verification ends early if a newer
+    checkpoint moves the base, and does not start while archived blocks are still being deleted.
 
     Raises:
         StoreDamagedError: The database is corrupt. The store then rejects all further use.

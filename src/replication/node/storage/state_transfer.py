@@ -89,6 +89,7 @@ def state_lines(store: Store, height: int) -> Iterator[bytes]:
 
 
 def _kept_block(store: Store, height: int, kept: KeptBlock) -> bytes:
+    """Return the line with what remains of an archived block: its certificate, some entries and their evidence."""
     block, commit = store.chain.block(height)
     entries = tuple(store.chain.entry(block.header.size - kept.size + index) for index, _ in kept.paths)
     numbers = (parse_proposal_id(entry.proposal_id) for entry in entries if isinstance(entry.data, InclusionProof))
@@ -104,8 +105,9 @@ class Installer:
         store: A store that has only block 0.
         known: The epochs that were verified earlier. They expose a checkpoint that retired keys have signed.
         after: The last block that the node already has, which the checkpoint must follow.
-        source: The voter that serves the state. If an outgrown epoch approved the checkpoint, the state is refused
-            until f + 1 voters have served that approval to installers with the same `known`.
+        source: The voter that serves the state. The checkpoint may be from an *outgrown* epoch, whose quorum was so
+            small that today's faulty voters could have signed alone. The state is then refused until f + 1 voters have
+            served the same approval to installers with the same `known`.
     """
 
     def __init__(self, store: Store, known: EpochChain, after: Header, source: str = "") -> None:

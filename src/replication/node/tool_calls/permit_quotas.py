@@ -3,6 +3,9 @@
 The enforcement point is the name in a TLS certificate, however many streams it opens. An account is the agent name
 that the enforcement point fixed (`PermitRequest.account`), together with all of its sub-agents.
 
+The node evaluates an ordinary call *inline*, in its own process, and queues the others for the policy processes. The
+table names each limit and what happens when it is reached:
+
 | Resource | Enforcement point | Account |
 |---|---|---|
 | Requests in the policy queue | `MAX_ENFORCER_BYTES`: the largest account gets errors | `MAX_ACCOUNT_BYTES`: errors |
@@ -80,7 +83,10 @@ FREE_INLINE_MS: Final = 5
 """The CPU time above which an inline evaluation counts as slow."""
 
 REDUCED_STEPS: Final = 0.2
-"""The fraction of its steps that each call gets while the node's total for slow evaluations is used up."""
+"""The fraction of its `InlineBudget` that each call gets while the node's total for slow evaluations is used up.
+
+That budget counts work in *steps*. A call that runs out of steps goes to a policy process.
+"""
 
 RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""

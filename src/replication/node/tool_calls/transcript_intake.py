@@ -1,8 +1,12 @@
 """Receives the transcripts that travel beside the permit requests of one stream.
 
-An enforcement point follows each request with an upload: the entries after a head that the node should already have.
-The node computes the heads itself, so a request gets only the transcript to which it commits. If the node lacks the
-beginning, it asks once for another upload. A request whose transcript is not complete by its deadline is evaluated
+A transcript is the conversation that led to a tool call. A request contains only the transcript's *head*, which is the
+digest of all its entries, and the entries follow in an *upload*. The node usually has the earlier entries from the
+previous call, so an upload names the head of those, its *base*, and carries only the new ones. The node computes each
+head itself, so a request cannot end up with a different transcript than the one that it names.
+
+Each *account*, which is an agent together with its sub-agents, can have one unfinished upload on a stream. If the node
+lacks the base, it asks once for another upload. A request whose transcript is not complete by its deadline is evaluated
 without one. `enforcer.permits.uploads` is the other side.
 """
 
@@ -61,9 +65,12 @@ class _TranscriptWait(Generic[Key]):
 class TranscriptIntake(Generic[Key]):
     """The unfinished uploads of one stream, and the requests that wait for them.
 
-    `PermitService` creates one intake for each stream, and closes it with the stream. The pipeline passes each uploaded
-    part to `receive`, looks up the transcript of each request with `find`, and then calls `settle` for the uploads that
-    have ended. If `find` returns nothing, the backlog calls `wait`.
+    `PermitService` creates one intake for each stream, and closes it with the stream. For each message on the stream,
+    the node takes these steps:
+
+    1. It passes each uploaded part to `receive`.
+    2. It looks up each request's transcript with `find`. If that is missing, it calls `wait` with a key of its choice.
+    3. It calls `settle` for each upload that has ended, which resumes the waiting request or asks for another upload.
 
     Args:
         cache: The transcripts of the stream's enforcement point.

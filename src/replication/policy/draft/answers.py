@@ -24,8 +24,11 @@ class Effect(StrEnum):
     """What a tool does, from the least to the most dangerous."""
 
     READS = "reads"
+    """The tool only reads or calculates."""
     HARMLESS = "harmless"
+    """The tool acts, but does no harm even if an attacker chooses its arguments."""
     ACTS = "acts"
+    """The tool changes or sends something, so its arguments must be checked."""
     SENSITIVE = "sensitive"
     """The tool deletes something, or changes credentials or access."""
 
@@ -35,7 +38,8 @@ class ToolAnswers:
     """The answers about the tools that match one pattern.
 
     Attributes:
-        trusted: Whether no outsider can write any part of the result, or patterns for the fields of which that is true.
+        trusted: True if no outsider can write any part of the tool's result. If that holds only for some fields, the
+            patterns of those fields.
     """
 
     effect: Effect | None = None
@@ -44,7 +48,7 @@ class ToolAnswers:
 
 @dataclass(slots=True)
 class Answers:
-    """All answers. `user`, `system` and `history` are the keys of the policy file.
+    """All answers. `user`, `system` and `history` become the keys with the same names in the policy file.
 
     Attributes:
         shared: Whether many customers share the agent, so that one of them could get it quarantined for all.
@@ -65,7 +69,11 @@ class Answers:
         require_domains(self.mail_domains)
 
     def about(self, tool: str) -> ToolAnswers:
-        """Return the sum of the answers that match a tool. The most dangerous effect wins, and so does `false`."""
+        """Combine the answers of all patterns that match a tool.
+
+        The most dangerous effect wins. An answer about the whole result overrides any list of trusted fields, and
+        `trusted = false` overrides `trusted = true`.
+        """
         matching = [answers for pattern, answers in self.tools.items() if matches_name(pattern, tool)]
         effect = max((item.effect for item in matching if item.effect), key=list(Effect).index, default=None)
         whole = [item.trusted for item in matching if isinstance(item.trusted, bool)]

@@ -25,7 +25,8 @@ class Stop(NamedTuple):
 def stopped_calls(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[Stop]:
     """Yield the calls that a file does not allow, apart from its limits and its Python code.
 
-    Where `confirm` is permitted, it counts as set. It changes no verdict, and marks those that the user could answer.
+    If the file trusts the user, the calls are evaluated with `confirm = true`. That changes no verdict, but it shows
+    which calls the application's user could confirm in place of an approver.
     """
     file = copy(file)
     file.content = replace(file.content, check=(), voter=None, confirm=file.content.trusts_user)

@@ -48,7 +48,7 @@ class LimitError(AmountError):
 
 
 class CallValues:
-    """The variables of one masked call, each of which is parsed at most once."""
+    """The CEL variables of one call, such as `args`, with its secrets masked. Each variable is parsed at most once."""
 
     def __init__(self, request: PermitRequest) -> None:
         self._objects = {"args": request.arguments, "context": request.context, "request": request.request}

@@ -49,7 +49,8 @@ def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
 def check_position(sender: str, block: Block, head: Header, floor: Floor | None, view: int) -> None:
     """Check that a proposed block extends the last committed block and is allowed in this view (§4.2).
 
-    The `Floor` of the view determines which blocks are allowed.
+    A *view* is one coordinator's term. Its `Floor` is the height that the view must build on, together with any block
+    that an earlier view may already have committed at the next height.
     """
     # A block with another parent would fork the audit log.
     if block.header.parent != head.hash:
@@ -86,7 +87,8 @@ def check_time(sender: str, block: Block, floor_ms: int, now_ms: int, max_clock_
     """Check that the timestamp of a new block is close to the local clock (§4.2).
 
     Voting windows run on block time, so without this check a coordinator could close or extend them at will.
-    `transit_ms` is the longest time that the block may have taken to arrive. The timestamp must exceed `floor_ms`.
+    `transit_ms` is the longest time that the block may have taken to arrive. The timestamp must exceed `floor_ms`,
+    which is normally the time of the previous block.
     """
     earliest = max(floor_ms + 1, now_ms - max_clock_skew_ms - transit_ms)
     # The parent may be dated ahead of the local clock, and a correct coordinator has to date its block later still.

@@ -52,7 +52,8 @@ class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     SD-JWT (RFC 9901).
 
     Attributes:
-        excerpts: The excerpts that the verdicts of a pending call sign.
+        excerpts: For a pending tool call, the voters' explanations for approvers, which quote the call and its
+            conversation. Each voter's verdict signs the digest of its excerpt.
         withheld: The stand-in for `excerpts` in a decision certificate: their digest, and the length of the disclosure
             that contains them.
     """
@@ -80,6 +81,8 @@ class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     @cached
     def salted(self) -> SaltedDigest:
         """The salted hash of the evidence, which the proposal contains instead of the evidence itself."""
+        # The result must be the same whether the excerpts are present or withheld. The hash is therefore that of the
+        # form without excerpts. The length is that of the full form, which is what the nodes have to store.
         length = len(self.line) if self.withheld is None else self.withheld.length
         return SaltedDigest(sha256(self.without_excerpts().line).hexdigest(), length)
 

@@ -3,6 +3,9 @@
 A list of calls rests only on what the voters say. To make it checkable, this module asks each voter for its verdicts
 with their Merkle proofs, and fetches the decision certificate of each call that went to approvers. The result is a
 `PermitAudit`, which `protocol.verify.tool_calls.permits` can verify without a cluster.
+
+A voter answers with *excerpts* (`LogExcerpt`): the requested verdicts from one segment of its verdict log, with their
+Merkle paths. It can also send the proof of its *checkpoint*, which shows up to what time the audit log is archived.
 """
 
 from __future__ import annotations

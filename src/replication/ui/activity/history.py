@@ -24,7 +24,7 @@ MAX_CALLS: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class ValueHistory:
-    """The earlier calls in which an agent passed exactly one value to one argument of a tool.
+    """The numbers of earlier calls in which an agent passed one particular value to one argument of a tool.
 
     Attributes:
         searched: The number of the agent's earlier calls of the tool that were searched.

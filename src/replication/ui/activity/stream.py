@@ -43,7 +43,8 @@ class StreamCursor:
         cluster: The ID of the cluster.
         calls: The cursor of `follow_calls`.
         sequence: The audit sequence number from which decisions are read.
-        repaired: The `Epoch.repaired` under which the stream reached `sequence`.
+        repaired: The epoch of the cluster's latest repair when the stream reached `sequence`, or 0. Restoring a
+            cluster's only voter is such a repair, and can lose entries whose sequence numbers are then used again.
     """
 
     cluster: str

@@ -52,7 +52,10 @@ class ReviewKind(Enum):
 
     @property
     def category(self) -> ReviewKind:
-        """The kind for sorting, filters and colors, which an attacker must not change by respelling a value."""
+        """The kind for sorting, filters and colors.
+
+        `SUSPECTED` counts as `UNTRUSTED`, because an attacker can turn one into the other by respelling a value.
+        """
         return ReviewKind.UNTRUSTED if self is ReviewKind.SUSPECTED else self
 
     @property
@@ -87,7 +90,7 @@ class Grounds:
 
     @property
     def kind(self) -> ReviewKind:
-        """The first kind that applies."""
+        """The main reason for the review, according to these items."""
         checks = {finding.check for finding in (*self.values, *self.findings)}
         if any(finding.source for finding in self.values):
             return ReviewKind.UNTRUSTED

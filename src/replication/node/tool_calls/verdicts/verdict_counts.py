@@ -25,7 +25,8 @@ class VerdictCounts:
     Attributes:
         signed: The verdicts by value.
         shadow: The verdicts in shadow mode, by the value that the voter would have signed otherwise.
-        checks: For each check, the verdicts on which it fired, by `PermitVerdict.opinion`.
+        checks: For each check, the verdicts on which it fired, by the effect that they have or would have outside
+            shadow mode (`PermitVerdict.opinion`).
     """
 
     def __init__(self) -> None:

@@ -118,7 +118,7 @@ class VerdictKeeper:
             note.replace(self._replaced)
 
     def damage(self) -> tuple[PermitProblem, ...]:
-        """Return a problem for `acp doctor` while a replacement leaves a gap in the retention period."""
+        """Return a problem for `acp doctor` if a damaged log was replaced within the retention period."""
         with suppress(FileNotFoundError):
             if host_time_ms() - 1000 * self._replaced.stat().st_mtime < self._settings.retention_days * DAY_MS:
                 return (PermitProblem(Problem.LOG_REPLACED, 1, "", ""),)

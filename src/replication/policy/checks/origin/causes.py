@@ -80,8 +80,10 @@ def _walk_back(
             budget.charge(steps=source.position // _ENTRIES_PER_STEP)
             entries = source.transcript.since(0)
 
-            # Usually the call that returned the result is to blame. If all its values are trusted, an earlier action
-            # may have stored an attacker's value, which the result then read back.
+            # Usually the call that returned the result is to blame. But suppose that `update_contact` saved an
+            # attacker's address, and `get_contact` read it back. All values of `get_contact` are then trusted, and its
+            # result is distrusted as `STORED`. The chain continues with the action that saved the value,
+            # `storing_call`.
             call_position = conversation.calls[source.position]
             values = _untrusted_values(entries[call_position], conversation, budget)
             is_action = not values and conversation.distrust[source.position] is Distrust.STORED
@@ -95,7 +97,8 @@ def _walk_back(
                 searches = [Search("", [], is_complete=False)]
             all_searches += searches
 
-            # Continue with the longest value that was found. If none was, the chain ends with the longest value.
+            # The searches are in the order of `values`, longest first. Continue with the first value whose source was
+            # found. If there is none, the chain ends with the longest value.
             followed = next((search for search in searches if search.source), searches[0])
             source = followed.source
             causes.append(

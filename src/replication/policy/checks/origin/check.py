@@ -5,6 +5,9 @@ selects who or what the call affects. If it came from a *trusted origin*, such a
 application's context, the call may run. If it appears only in the email, or nowhere, the call goes to review. The check
 compares values and never interprets text, so neither the wording nor the language of an injection matters.
 
+The policy file describes each tool with *labels*: whether it only `reads`, whether its result is `trusted`, and which
+arguments are mere `content`, such as the body of an email.
+
 The guarantee: with correct labels, a call runs without a human only if each of its control values has a trusted origin,
 or the policy file establishes that no untrusted text came before it. The check cannot verify what the file's keys
 `user`, `system` and `history` state about the application.

@@ -5,6 +5,9 @@ Each tool call comes with the whole conversation so far. The cache stores the `C
 
 The memory is shared fairly among enforcement points and their accounts, which are their agents' fixed names, so that
 one agent cannot slow the others down by filling the cache.
+
+When the node evaluates a call in its own process, the work counts against `inline`, a small budget of *steps*. If the
+steps or the time run out, the node *abandons* the evaluation and leaves the call to a worker process.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class ConversationCache:
 
     Attributes:
         max_bytes: The limit on `size`.
-        size: The charge for all conversations, in bytes.
+        size: The bytes of all conversations, each of which counts as at least `MIN_CHARGE_BYTES`.
     """
 
     def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:

@@ -16,7 +16,7 @@ from replication.protocol.schema.tool_calls.explanations import ExcerptDigest
 AMOUNT_PLACES: Final = 18
 
 AMOUNT_UNIT: Final[int] = 10**AMOUNT_PLACES
-"""Amounts are summed as integers, of which this many make one. That makes sums exact and bounds their size."""
+"""The integer that stands for the amount 1. Amounts are summed as integers, so that sums are exact and bounded."""
 
 MAX_CHARGES: Final = 16
 """The maximum number of limits that cover one tool call."""
@@ -43,7 +43,8 @@ class Charge(CanonicalStruct, frozen=True, order=True):
         window_ms: The time for which the amount counts.
         amount: The amount as a decimal number. It is 1 if the limit counts calls.
         max: The greatest total.
-        per: The digest of the call's value of `per`, or an empty string if the limit has no `per`.
+        per: For a limit with separate totals, such as one per customer, the digest of the value that selects this
+            call's total. Otherwise an empty string.
         exceeded: "review" if approvers can exceed `max`, otherwise "deny".
     """
 
