@@ -51,7 +51,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
             It is part of the call's identity too. Rules can read it, but it gives no value a trusted origin.
         conversation: The conversation to which the call belongs.
         idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
-        fixed_parts: The number of leading parts of `agent` that the agent could not choose.
+        fixed_parts: The number of leading parts of `agent` that the agent could not choose. In `crew/writer`, 1 means
+            that only `crew` is certain.
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
             arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
             and the caller must run those arguments or none.

@@ -58,6 +58,12 @@ class StatementHistory:
     """The statements and timeouts that one correct voter has sent.
 
     The checks do not depend on order, because statements can be repeated or arrive late.
+
+    Attributes:
+        positions: The hash of the block that the voter signed, by epoch, kind of statement, view and height.
+        timeouts: The voter's timeouts, by epoch and view.
+        durable: The encoded statements that the voter has written to disk.
+        fresh: The voter's attestations that a block is the newest, once they have been checked.
     """
 
     positions: dict[tuple[int, str, int, int], str] = field(default_factory=dict)
@@ -99,10 +105,13 @@ class Checkers:
         """The committed block headers, each as first reported by a correct voter."""
         self.epoch: Epoch = world.genesis.epoch
         self._longest: Host | None = None
+        """The voter that first committed the newest block. Its audit log is verified at the end."""
         self._spoken: defaultdict[str, StatementHistory] = defaultdict(StatementHistory)
         self._safety_states: dict[str, SafetyState] = {}
         self._acknowledged: dict[str, int] = {}
+        """The sequence number of the audit entry that was last reported to a client, by proposal ID."""
         self._latest_ms = 0
+        """The latest time that any correct voter's clock has shown at a commit."""
         self._late_votes = LateVoteChecker(world)
         self._rollbacks = RollbackChecker(world.engine, world.scenario.seed)
         self._attesters = defaultdict[HeadAttestation, set[str]](set)

@@ -29,7 +29,7 @@ from replication.protocol.schema.tool_calls.commands import ChargedCall
 LIMITED_AGENT: Final = "refunds"
 
 AMOUNTS: Final = (150, 300, 450, 600)
-"""Amounts for calls that race. No sum of them fills a limit, so a call for 1 always fits."""
+"""The amounts of calls that compete for a limit. They cannot add up to exactly 1000, so a call for 1 always fits."""
 
 
 class ExpectedCharge(NamedTuple):

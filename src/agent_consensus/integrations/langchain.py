@@ -85,7 +85,9 @@ class _AgentPosition(NamedTuple):
 
     agent: str
     nodes: tuple[str, ...]
+    """The running graph nodes from the outermost graph inward, each as `NAME:TASK_ID`."""
     graph: str | None
+    """The name that was given to `create_agent`, or None."""
     conversation: str
     may_pause: bool
     """Whether the run can be resumed after an interrupt without repeating another call that needs a permit."""

@@ -74,13 +74,14 @@ class Evaluation:
         deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
         charges: What the tool call adds to each limit. Only `Limits.apply` sets this and `excess`, and never a policy.
         excess: The positions, among the limits that cover the tool call, of those that the call does not fit.
-        is_lost: Whether the worker process failed or timed out.
+        is_lost: Whether the worker process that ran the policy failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
         passages: The quoted sources of doubtful values and the latest untrusted entries, if the answer is `review`.
         omitted_passages: The number of such entries that are not quoted.
         first_user_message: The user's first message, if it differs from `user_message`.
-        accepts_confirmation: Whether the file has `confirm = true`, and the tool has labels and names no approvers.
+        accepts_confirmation: Whether the policy file lets the application's user answer a review of this tool. That
+            needs `confirm = true`, and a tool that has labels, such as `content`, and no `approvers` of its own.
     """
 
     answer: Answer

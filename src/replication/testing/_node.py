@@ -121,6 +121,7 @@ class InProcessNode:
         """Move this thread's clock forward, and wait until the proposals that have expired meanwhile are closed."""
         clock_offset.nanoseconds += milliseconds * 1_000_000
         self._driver.wake()
+        # A deadline is a pair of its time and the cause with which the proposal then ends.
         while any(item.deadline[0] <= host_time_ms() for item in self.state.open.values()):
             await self._driver.wait_beyond(self._driver.audit_size)
 

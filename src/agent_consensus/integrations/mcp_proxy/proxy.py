@@ -103,7 +103,12 @@ class _WaitingMessage:
 
 
 class _InputRound(NamedTuple):
-    """One forwarded round of a tool call that may ask for input."""
+    """One attempt at a tool call. A server can answer by asking for input, and the client then repeats the call.
+
+    Attributes:
+        call_digest: The hash of the tool's name and arguments, which is the same in every round.
+        inputs: The input that the client has supplied in this round and in earlier ones.
+    """
 
     call_digest: bytes
     inputs: list[Message]
@@ -126,12 +131,17 @@ class McpProxy:
         self._forwarded: dict[str, tuple[Message, _InputRound | None, str]] = {}
         """Each request that the server has not answered, with its round of input and its ID in the transcript."""
         self._inputs_by_state: dict[bytes, list[Message]] = {}
+        """The client's input so far, by the `_state_key` of each `requestState` that the server has returned."""
         self._server_requests: dict[str, Message] = {}
+        """The server's requests that the client has not answered."""
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
+        """The awaited responses to the requests with which the proxy itself lists the server's tools."""
         self._list_version = 0
         """The number of times that the server has announced a change of its tools."""
         self._recorded_version: int | None = None
+        """The `_list_version` at which the proxy last added the server's tools to the transcript."""
         self._has_lost_declaration = False
+        """Whether a tool's declaration did not fit into the transcript. Later calls are then sent without one."""
         self._listing = asyncio.Lock()
 
     async def relay_client(self) -> None:

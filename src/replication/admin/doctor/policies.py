@@ -71,8 +71,8 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             kind="few-checks",
         )
     holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
-    # A charge is what a call adds to a limit. It needs f + 1 verdicts, which is at least a third of the voters, and a
-    # verdict with any other charge does not count.
+    # What a call adds to a limit must be stated by f + 1 verdicts, which is at least a third of the voters. A voter is
+    # `alone` if fewer voters than that have one of its limits, and its verdicts on calls under that limit do not count.
     alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
     if len(policies) - len(alone) < quorum <= len(policies):
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"

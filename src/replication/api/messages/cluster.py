@@ -55,7 +55,7 @@ class PinnedKey(Struct, frozen=True):
 
 
 class FollowedGroup(Struct, frozen=True):
-    """A group of approvers that a node follows.
+    """A group of approvers that a node *follows*, which means that the node votes as they decide.
 
     The node votes when `approve` approvers in `group` have approved, or when `reject` have rejected. It does so on
     governance proposals only if `changes` is set.
@@ -69,7 +69,10 @@ class FollowedGroup(Struct, frozen=True):
     """Whether a policy file names the group. Such a group decides only on calls and grants."""
 
     def required_domains(self, max_faulty: int) -> int:
-        """Return the number of trust domains that the approvals must span. Only a file can choose fewer than f + 1."""
+        """Return the number of trust domains, such as separate consoles, from which the approvals must come.
+
+        That is f + 1, unless a policy file asks for fewer approvals than that.
+        """
         return min(self.approve, max_faulty + 1) if self.in_file else max_faulty + 1
 
 

@@ -72,9 +72,9 @@ class ArchivedProposal:
     Args:
         proposal_id: The proposal to collect, or `ALL_PROPOSALS` for `decisions`.
         known: The epochs that the caller has verified.
-        confirm: A function that proves early blocks to `known`, by following the audit log back from later ones. That
-            is needed if the cluster has grown so much that today's faulty voters could have forged an early quorum.
-            It is slow, so it is called only for such a block, and only once.
+        confirm: A slow function that is called at most once, when a block's signatures are not proof enough. If a
+            cluster has grown from 4 voters to 10, for example, it tolerates 3 faulty voters, who could forge an early
+            block. The function proves such blocks by following the hash chain back from later ones.
 
     Attributes:
         store: The database, which is in memory. The caller must close it.
@@ -107,9 +107,10 @@ class ArchivedProposal:
                 later archive.
         """
         number = parse_proposal_id(self._id)
+        # Only archives with blocks between `first_height` and `last_height` can have entries of the proposal.
         first_height = _height_to_start_at(archives, number)
         last_height = sys.maxsize  # It is unknown so far where the proposal's entries end.
-        read_height = -1
+        read_height = -1  # The last block of the latest archive that was read. Copies of that archive end there too.
         has_tally = False
         for archive in archives:
             if archive.last < first_height or archive.first > last_height:

@@ -90,7 +90,8 @@ async def load_from_cluster(
         observations: The state of the nodes.
         last: The number of recent audit entries to include.
         archives: The archives that supply the entries which the node no longer has.
-        confirm: A blocking function that confirms the archived blocks of outgrown epochs.
+        confirm: A blocking function that proves archived blocks from a time when the cluster was so small that today's
+            faulty voters could have forged their signatures. It is called only if the archives are needed.
 
     Raises:
         ResponseError: The node returned invalid entries.

@@ -1,6 +1,7 @@
 """The sources of status list files: web servers, nodes and the local cache directory.
 
-No source is trusted. The caller verifies every file.
+A status list consists of one small *head* file and the files that it names. No source is trusted, so the caller
+verifies every file.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ class StatusListSource:
     voter = ""
     """The voter whose node the source calls, or an empty string for a copy of the status list."""
     cache: StatusListCache | None = None
-    """The local directory that the source reads. Only this host's own record of a rollback is trusted."""
+    """The local directory that the source reads, or None for a remote source.
+
+    The directory can have a note that the cluster was rolled back. That note is believed only because it is local.
+    """
 
     async def get(self, name: str) -> bytes:
         """Return the content of a status list file, or raise a `ReplicationError`."""

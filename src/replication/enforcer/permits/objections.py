@@ -42,7 +42,7 @@ class OutvotedObjections:
         self.counts = Counter[tuple[str, str]]()
         self._log_lines = LimitedLog(logger, LOG_INTERVAL_SECONDS, LOG_BURST)
         self._allowed = OrderedDict[str, tuple[tuple[object, ...], set[str]]]()
-        """The subject of each recent allowed call and the voters that may still object, by request digest."""
+        """For each recent allowed call, the fields that a verdict must repeat and the voters that may still object."""
 
     def allowed(self, request: PermitRequest, missing: set[str]) -> None:
         """Note that a quorum has allowed a call before the voters in `missing` responded."""

@@ -35,7 +35,8 @@ class Follower:
         genesis: The genesis file of the cluster.
         directory: The gate directory.
         origin: The URLs of mirrors, or the settings for fetching the status list from the nodes.
-        pin: An epoch as NUMBER:DIGEST that the status list must lead to, or an empty string.
+        pin: An epoch that the operator knows to be real, as NUMBER:DIGEST, or an empty string. The status list's
+            history must include that epoch, so that retired keys cannot sign another history.
 
     Raises:
         CallerError: A URL or the pin is malformed.

@@ -3,9 +3,11 @@
 The ledger refuses a proposal when a quota is full, and an operator should learn of that before a quarantine is needed.
 `acp doctor` therefore asks each node for its `refusals`. Nothing is signed or committed.
 
-Each `Operation` is tried for a party that has used no quota yet, and for the parties and targets that have used the
-most. This module knows no cause of a refusal, so it also covers new admission rules. `protocol.ledger.quotas` explains
-the terms *payer*, *share* and *reserve*.
+Each `Operation` is tried for a *party* (a client or an agent) that has used no quota yet, and for the parties and
+targets that have used the most. The module only runs the real checks, so it also covers any that are added later.
+
+Each voter has a *share* of the audit log for its clients, and a *reserve* for urgent proposals. A *payer* is the chain
+of quotas that an entry counts against, from the share or reserve down to one party (see `protocol.ledger.quotas`).
 """
 
 from __future__ import annotations
@@ -103,8 +105,11 @@ def _trials(state: State, voter: str) -> Iterator[tuple[Operation, str, str]]:
 
 
 def _largest_payers(state: State, parent: Payer) -> list[list[_Party]]:
-    """Return the largest payers of each kind below another: clients without agents, clients with agents, and agents."""
-    prefix = f"{parent[-1]} "
+    """Return the parties that have used the most of `parent`'s quota.
+
+    The result has three lists: clients without agents, clients with agents (which are sidecars), and agents.
+    """
+    prefix = f"{parent[-1]} "  # A key looks like "node-1 share CLIENT AGENT", where this prefix is "node-1 share ".
     used: dict[_Party, int] = {}
     for key in state.charged_bytes:
         if key.startswith(prefix):
@@ -122,6 +127,7 @@ def _largest_payers(state: State, parent: Payer) -> list[list[_Party]]:
 
 def _most_waiting(state: State) -> list[_Party]:
     """Return the enforcement points, and then the agents, that have the most pending calls."""
+    # A key of `pending_calls` is `()` for the whole cluster, `(enforcer,)` or `(enforcer, agent)`.
     owners = [owner for owner, _ in state.pending_calls.most_common()]
     enforcers = [(owner[0], "") for owner in owners if len(owner) == 1]
     accounts = [(owner[0], owner[1]) for owner in owners if len(owner) == 2]

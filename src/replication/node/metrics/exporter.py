@@ -63,7 +63,7 @@ class MetricsSnapshot:
         certificates: The TLS certificates in PEM format, by the value of the `certificate` label.
         queues: The send queue of each peer.
         awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
-        permits: The fullest instance of each permit quota.
+        permits: The use of the quotas for permit requests.
         verdicts: The numbers of verdicts since the process started.
         permit_problems: The number of problems with permit requests since the process started, by cause.
         limits: The use of the limits.
@@ -130,7 +130,11 @@ def _by_check_and_value(node: MetricsSnapshot) -> dict[tuple[str, str], int]:
 
 
 def _by_limit_and_state(node: MetricsSnapshot) -> dict[tuple[str, str], float]:
-    """Omit the values of `per`, because callers choose them and metrics need no authentication."""
+    """Return the used and the remaining amount of each limit. A limit with `per` reports only its fullest total.
+
+    The values of `per`, such as customer IDs, are omitted, because callers choose them and anyone can read the metrics.
+    """
+    # A limit's totals are listed fullest first, so in reverse the fullest one overwrites the others.
     fullest = {usage.name: usage for usage in reversed(node.limits)}
     return {
         (name, state): float(amount)

@@ -1,8 +1,8 @@
 """The server side of peer connections, which receives protocol messages and serves blocks.
 
 The interceptor has already checked that the caller has the `node` role in this cluster. That role proves little,
-because the issuer can put any name into a TLS certificate. A caller acts as a voter only if its Hello proves the key
-that this node's epoch lists for the name.
+because the certificate authority can certify a TLS key for any name. A caller therefore also sends a signed `Hello` in
+the call's metadata, and acts as a voter only if that proves the key which this node's epoch lists for the name.
 
 Any other caller is *unverified*. It may be an impostor, but also a former or future voter, or a voter with a key that
 this node has not learned yet. It can therefore fetch blocks and deliver a commit certificate, which both verify

@@ -37,6 +37,7 @@ class StatusListService:
         raw = await self._driver.read(lambda store: self._files.read(store, replica.fresh, name))
         if name != HEAD_FILE or raw is None or not wait_seconds:
             return raw
+        # A quorum has signed the head if it has committed the last block, or has attested that the block is the newest.
         if sha256(raw).hexdigest() != unless and (replica.certificate or replica.fresh):
             return raw
         await wait_at_most(min(wait_seconds, MAX_HEAD_WAIT_SECONDS), changed.wait())

@@ -102,9 +102,10 @@ class CertificateReloader:
     def __init__(self, checked: CheckedNodeDirectory) -> None:
         self._checked = checked
         self._set_files(checked.tls)
-        self._presented = self.files
+        self._presented = self.files  # The files that the gRPC server was last given.
         self._presented_lock = Lock()
-        self._seen: FileStamps = ()  # The files may have changed since they were checked.
+        # The files' versions at the last poll. None are known yet, because the files may have changed since the check.
+        self._seen: FileStamps = ()
         self._warnings = RateLimiter(1 / WARN_EVERY_SECONDS, 1)
         self.renewer: Renewer | None = None
 

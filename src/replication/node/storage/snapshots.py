@@ -1,7 +1,8 @@
 """Snapshots of the replicated state, which keep the startup time of a node from growing with its history.
 
-The store saves a snapshot every few hundred blocks, and at startup replays only the blocks after it. A checkpoint
-contains a snapshot too, so all nodes must encode the same state as the same bytes.
+The store saves a snapshot every few hundred blocks, and at startup replays only the blocks after it. The nodes also
+certify a snapshot in a *checkpoint* before they delete older blocks, so all of them must encode the same state as the
+same bytes.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ class Counts:
     executed: int = 0
     """The number of approved proposals that were executed, including epoch changes."""
     agreement: AgreementCounts = field(default_factory=AgreementCounts)
+    """How often each pair of voters has voted the same way."""
 
     def add(self, state: State) -> None:
         """Update the statistics with the most recent block of `state`."""
@@ -50,7 +52,8 @@ SavedState: Final = defstruct(
 )
 """The part of `State` that a snapshot saves, generated from the field declarations of `State`.
 
-A checkpoint signs these bytes, so a field that protocol version 2 lacks must be omitted while it is empty.
+A checkpoint signs these bytes, so a field that protocol version 2 lacks must be omitted while it is empty. That is why
+`late_polls` has a default: the encoder omits a field that has its default value.
 """
 
 

@@ -1,10 +1,11 @@
 """The store, which writes each step of a node to its database in one transaction, and restores the node at startup.
 
-Startup verifies the last snapshot, the hard state, the later blocks, and the last commit certificate unless its block
-ended an epoch. `scrubber` verifies the rest in the background.
+The database has the blocks, a recent snapshot of the state, and the *hard state*, which records what this voter has
+signed. Startup verifies the snapshot, the hard state and the blocks after the snapshot. It also verifies the last
+commit certificate, unless that block ended an epoch. `scrubber` verifies the rest in the background.
 
-A missing file means a lost disk, and never that nothing has been signed, because the file is created together with the
-node directory. A rollback of the whole file can be detected only with the help of other nodes (PROTOCOL.md §9).
+The file is created together with the node directory, so a missing file means that the disk was lost, and not that the
+voter is new. A rollback of the whole file can be detected only with the help of other nodes (PROTOCOL.md §9).
 """
 
 from __future__ import annotations

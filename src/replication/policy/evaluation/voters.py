@@ -56,7 +56,8 @@ class EvaluatedVoter:
 def default_agent(voters: Sequence[EvaluatedVoter], suite: str = "") -> str:
     """Return the agent of a run or a test that names none.
 
-    That is the suite if a file names it as an agent, or else the first agent of the only file for tool calls.
+    `suite` is the group of tasks to which the run belongs, such as "banking". It is used if a policy file lists an
+    agent of that name. Otherwise, if the files for tool calls all list the same agents, the first of those is used.
     """
     lists = {file.content.agents for voter in voters for file in voter.policy_set.files} - {()}
     if any(suite in agents for agents in lists if agents):

@@ -71,6 +71,7 @@ class VotingApplication:
         return select(self.state, commands, time_ms)
 
     def is_valid_for_all_clocks(self, command: Command, now_ms: int) -> bool:
+        """Return whether a command would take effect for every coordinator whose clock is close enough to `now_ms`."""
         # Cap the skew. With a large skew, no new proposal would qualify, and a coordinator could withhold all of them.
         skew_ms = min(self.epoch.rules.max_clock_skew_ms, MAX_PROPOSAL_AHEAD_MS // 2)
         times = (max(now_ms + skew, self.state.floor_ms + 1) for skew in (-skew_ms, skew_ms))

@@ -40,9 +40,9 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
     ready: list[Command] = []
     batches: list[Command] = []
     ballots_on_new: list[Command] = []
-    ballots: list[tuple[Command, SignedBallot, bool]] = []
-    polls: dict[str, Poll] = {}
-    awaited: list[Poll] = []
+    ballots: list[tuple[Command, SignedBallot, bool]] = []  # The flag says whether the ballot has an effect by itself.
+    polls: dict[str, Poll] = {}  # A trial count of the votes on each new proposal, by the proposal's digest.
+    awaited: list[Poll] = []  # The polls on which voters may vote early, and which are therefore worth waiting for.
     for command in commands:
         results = check_command(preview, command)
         has_effect = any(result.has_effect for result in results)
@@ -61,6 +61,7 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
                         awaited.append(polls[proposal.digest])
         else:
             ready.append(command)
+    # Ballots are classified last, because only now are all new proposals known.
     for command, ballot, has_effect in ballots:
         counting = () if ballot.is_late else ballot.votes
         chosen = [vote for vote in counting if vote.proposal in polls and check_early_vote(preview, vote) is None]

@@ -8,6 +8,10 @@ The coordinator is one of the voters, and the others do not trust it. They execu
 can delay a command, but cannot forge a result. If it delays a command for too long, the command's author sends the
 command to all nodes (`sweep`). They then all expect to see it committed, and otherwise replace the coordinator.
 
+New proposals and their votes can share one block. To make that possible, the coordinator first announces the batches
+that it is about to include, which is called the *agenda*, and then waits briefly for the voters' ballots on them. A
+*round* is the work on one block, and ends with a commit or a change of coordinator.
+
 This module signs nothing, and every node checks the block that it builds. Its choice of commands therefore affects
 progress and fairness, but not safety.
 """
@@ -67,13 +71,16 @@ class ReplicaStatus(Protocol):
 
 
 class SendFunction(Protocol):
-    """A function that queues a message for one peer, or for all peers if `to` is None."""
+    """A function that queues a message for one peer, or for all peers if `to` is None.
+
+    With `before_sync`, the message may leave before the node has flushed its latest writes to disk.
+    """
 
     def __call__(self, to: str | None, message: Message, *, before_sync: bool = False) -> None: ...
 
 
 class BlockBuilder(Generic[E_]):
-    """The component that manages a replica's mempool, forwards pending commands and builds blocks.
+    """The component that keeps a replica's uncommitted commands (its *mempool*), forwards them and builds blocks.
 
     The replica creates one builder. It passes local commands to `submit` and the commands of peers to `receive_offer`,
     and calls `sweep` periodically. A coordinator calls `collect` until that method returns commands, and then passes

@@ -51,7 +51,7 @@ class ViewProgress(NamedTuple):
     is_coordinator_faulty: bool
     """Whether the audit log contains an equivocation proof against the coordinator."""
     is_open: bool
-    """Whether the replica knows the floor of the view."""
+    """Whether the replica knows the view's *floor*, which protects the blocks that earlier views may have committed."""
     is_recorded: bool
     """Whether a committed block has recorded the coordinator of the view."""
     has_block: bool
@@ -59,7 +59,7 @@ class ViewProgress(NamedTuple):
     round_began_ms: int
     """The time of the last commit or view change."""
     oldest_command_ms: int | None
-    """The start of the oldest censorship timer, or None if no timer is running."""
+    """The start of the oldest *censorship timer*, which measures how long a command has waited for a block, or None."""
     next_deadline_ms: int | None
     """The block time after which a block is due even without commands, or None if there is no such deadline."""
 
@@ -77,6 +77,7 @@ class BlockTimes:
 
     def __init__(self) -> None:
         self._latencies_ms: dict[str, int] = {}
+        """The commit latency of each coordinator, with the most recent coordinator last."""
         self._unproductive: set[str] = set()
         """The coordinators that committed no block in their last view."""
         self.last_block_ms = 0

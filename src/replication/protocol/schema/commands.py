@@ -13,7 +13,8 @@ from replication.protocol.schema.fields import ProposalId, Record, RequestedBy, 
 class Batch(Record, frozen=True, tag="batch"):
     """The signed summary of a batch of proposals.
 
-    `root` is their RFC 6962 root, `size` their number, and `length` their size in bytes without disclosures.
+    `root` is the Merkle root (RFC 6962) of the proposals, and `size` is their number. `length` is their size in bytes,
+    without any evidence that travels beside them.
     """
 
     root: Digest
@@ -31,8 +32,8 @@ class Ballot(Record, frozen=True, tag="ballot"):
 class Close(Record, frozen=True, tag="close"):
     """A proposer's request to end voting on its proposal before the voting window closes.
 
-    The proposer of a pending call has no such right. Instead, any voter can withdraw the call with its
-    `withdrawal_key`.
+    The proposer of a pending call has no such right, because the call belongs to a sidecar. That sidecar withdraws the
+    call by revealing its secret `withdrawal_key`, which any voter can then submit.
     """
 
     proposal: Digest

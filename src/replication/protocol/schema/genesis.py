@@ -39,7 +39,8 @@ class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
     Attributes:
         nonce: 32 random bytes in hex, which every proof of possession in this cluster signs.
         ca_certificate: The PEM certificate of the CA that issues the cluster's TLS certificates.
-        predecessor: What a successor cluster carries over, or None for any other cluster.
+        predecessor: The holds and approvers that this cluster takes over from one that has lost its quorum for good, or
+            None if it replaces no cluster.
     """
 
     name: str
@@ -70,7 +71,7 @@ class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
         """Return a sentence on where the hold with this proposal number comes from, or "" if it is not in `holds`."""
         if self.predecessor is None or not 1 <= number <= len(self.holds):
             return ""
-        if number == 1:
+        if number == 1:  # The holds from the previous cluster follow this one, so they are numbered from 2.
             return "A successor cluster sends every call to review until this restriction is released."
         return f"The hold was {self.predecessor.holds[number - 2].former_id} in the previous cluster."
 

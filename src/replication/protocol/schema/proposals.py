@@ -40,11 +40,18 @@ class Leaf(TaggedStruct, frozen=True, tag="leaf"):
 class Proposal(Leaf, frozen=True, tag="proposal"):
     """A voter's request that the cluster decide on an action.
 
-    `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
-    ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
-    proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from
-    its reserve instead of its share. `repaired` is the proposer's `Epoch.repaired`. Only a grant proposal has a
-    `grant`.
+    Attributes:
+        evidence: The JSON object that explains the request, or its salted digest if nodes must be able to erase it.
+        window_ms: The time after which the votes cast so far are counted, or 0 for no such time.
+        expiry_ms: The time after which the proposal expires undecided, or 0 for the longest that the ledger allows.
+        seen: For a release, the highest proposal number among the holds that it may end (see `consensus.holds`).
+        restriction: For a restrict proposal, the tools to deny or to send to review.
+        call: For a permit proposal, the tool call that waits for approvers.
+        reserve: Whether the proposal uses the audit log space that its voter keeps for urgent proposals, instead of
+            the voter's ordinary quota (see `ledger.quotas`).
+        repaired: The epoch that began when the cluster last set its time back (a *clock repair*), or 0. The ledger
+            rejects any other value, so a proposal with a false time from before the repair cannot be replayed.
+        grant: For a grant proposal, the value to approve for future calls, such as one recipient of one tool.
     """
 
     proposer: Name
@@ -77,7 +84,10 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
     @cached
     def claim(self) -> Claim | None:
-        """The claim of a call in review, within its enforcement point."""
+        """Which sidecar may run the proposal's tool call if several share one name, or None if no sidecar claims it.
+
+        The claim's key is combined with that name, so that a sidecar with another name cannot claim the same call.
+        """
         if self.call is None or self.call.claim is None:
             return None
         return self.call.claim.within(self.requested_by)
@@ -105,8 +115,9 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 class Vote(Leaf, frozen=True, tag="vote"):
     """One voter's vote on the proposal whose digest is `proposal`.
 
-    `revision` counts vote changes, if the voting rules allow them. An early vote has the `height` of its agenda and
-    counts only in the block at that height. All other votes have height 0.
+    `revision` counts vote changes, if the voting rules allow them. An *early* vote is on a proposal that the
+    coordinator has announced for the next block, but has not committed yet. It names that block's `height`, and counts
+    only there. All other votes have height 0.
 
     A `late` vote is on a proposal that is already decided, and has revision 0 and height 0. It enters the audit log,
     but no tally (§17.14).

@@ -33,7 +33,10 @@ everything else.
 """
 
 MAX_ACTIVE_PROPOSALS: Final = 10_000
-"""A faulty voter can make all its proposals expire in one block, which must fit into one line of an export."""
+"""The upper bound of the voting rule `max_active_proposals`.
+
+A faulty voter can make all its proposals expire in one block, and that block must still fit into one line of an export.
+"""
 
 MAX_PENDING_CALLS: Final = 10_000
 MAX_ATTESTATION_INTERVAL_MS: Final = 10_000
@@ -57,7 +60,7 @@ A shorter one could leave too little time to approve the proposal that corrects 
 
 
 def ruled_as(action: str) -> str:
-    """Return the action whose voting rules apply to a proposal. A grant stands for calls, so it has their rules."""
+    """Return the action whose voting rules apply. A grant approves future calls, so it has their rules."""
     return PERMIT if action == GRANT else action
 
 

@@ -44,7 +44,7 @@ MAX_FETCHES: Final = 4
 """The number of pages that `list_calls` reads from each voter before it returns a short page."""
 
 MAX_LONE_FETCHES: Final = 50
-"""The number of pages that `latest_calls` reads while all but f voters are at the end of their logs."""
+"""The number of pages that `latest_calls` reads while at most f voters have more, since they could go on forever."""
 
 SCAN_SIZE: Final = 250
 """The number of verdicts on a page of one voter's log, except for the first page of a list."""
@@ -96,8 +96,8 @@ async def list_calls(client: AsyncClient, selection: CallFilter, *, cursor: str 
         client: A client with the genesis file.
         selection: The filter. It must be the same for all pages of a list.
         cursor: The `next` value of the previous page.
-        limit: The number of calls on a full page. Unconfirmed calls do not count, so that a Byzantine voter cannot
-            crowd out real calls. Each voter can add `MAX_UNCONFIRMED` of those.
+        limit: The number of calls on a full page. A call that at most f voters report may be invented, so it does not
+            count and cannot crowd out real calls. Each voter can add `MAX_UNCONFIRMED` such calls.
 
     Raises:
         UsageError: The cursor or the limit is invalid.

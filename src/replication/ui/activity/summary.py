@@ -16,7 +16,7 @@ class CallSummary:
     Attributes:
         outcomes: The calls outside shadow mode, by outcome.
         shadow_outcomes: The calls in shadow mode, by the outcome that they would have had.
-        outvoted: The outvoted objections, by voter.
+        outvoted: For each voter, the calls that a quorum allowed although that voter objected.
     """
 
     calls: int

@@ -83,6 +83,7 @@ def release_warnings(
             f"Warning: {release.proposer_id} proposed {release.id} earlier with this request id, and it does not end "
             f"{summarize(spared)}. To end the remaining holds, propose a release with a new request id."
         ]
+    # If the request repeats an approved release, that release may already have ended its holds, which is no surprise.
     if len(spared) == len(holds) and not (may_repeat and release.approved and release.seen):
         return [f"Warning: this release ends no holds. {release.target} itself has {summarize(holds)}."]
     return []

@@ -17,7 +17,10 @@ from replication.protocol.schema.tool_calls.grants import Grant
 
 
 class GrantPage(Struct, frozen=True):
-    """One page of the grants in force, oldest proposal first."""
+    """One page of the grants in force, oldest proposal first.
+
+    To get the following page, pass `next` as the `after` of another request. It is 0 on the last page.
+    """
 
     items: tuple[GrantInfo, ...]
     next: int

@@ -34,7 +34,11 @@ class QuotaUsage(Struct, frozen=True):
 
 
 class LimitUsage(Struct, frozen=True):
-    """The use of one limit, or of one of its values of `per`, according to one node. Amounts are exact decimals."""
+    """How much of one limit is used, according to one node. Amounts are exact decimals.
+
+    A limit with `per` keeps a separate total for each value of an expression, such as one for each customer. Each of
+    those totals is reported as its own `LimitUsage`.
+    """
 
     name: str
     """The policy file and the table, as in `support.toml:refund`, with `#N` if the table has several limits."""
@@ -68,7 +72,7 @@ class LimitList(Struct, frozen=True):
 
 
 class Problem(StrEnum):
-    """Something that went wrong with a permit request, and that is not the code of its verdict.
+    """Something that went wrong with a permit request, and that the verdict's `code` does not report.
 
     Callers pass a member to `ProblemCounter.add`. Its value appears in the metrics and in `acp doctor`.
     """
@@ -96,14 +100,17 @@ class PermitHealth(Struct, frozen=True):
     """The state of a node's permit service."""
 
     quotas: tuple[QuotaUsage, ...] = ()
-    """The fullest instance of each quota."""
+    """The use of each quota. If each sidecar or agent has its own such quota, only the fullest one is listed."""
     problems: tuple[PermitProblem, ...] = ()
     """The problems of about the last five minutes."""
     archives: ArchiveHealth | None = None
 
 
 class PermitProbe(Struct, frozen=True):
-    """A voter's unverified `SignedVerdicts` on a probe, in canonical JSON, and the state of its permit service."""
+    """A voter's answer to a *probe*, which is the test call with which `acp doctor` checks that permits work.
+
+    `verdicts` is the canonical JSON of a `SignedVerdicts`, which the receiver still has to verify.
+    """
 
     verdicts: bytes
     health: PermitHealth

@@ -59,7 +59,7 @@ _NEAREST_ENTRY: Final = {
 
 
 class VerdictQuery(NamedTuple):
-    """The filter and the position of one page of verdicts. Probes match no query.
+    """The filter and the position of one page of verdicts. No query matches the test calls of `acp doctor`.
 
     `VerdictKeeper` builds a query from a `ListVerdicts` request, and passes it to `search`.
 
@@ -72,7 +72,8 @@ class VerdictQuery(NamedTuple):
         until_ms: The latest time at which a verdict was logged.
         agent: The agent to match, including its descendants.
         tool: The tool to match, or an empty string for any tool.
-        values: The values to match, or none for any value. A verdict matches by its `effect` or its `opinion`.
+        values: The values to match, or none for any value. A verdict from shadow mode matches both the value that it
+            has (its `effect`) and the value that it would otherwise have had (its `opinion`).
         conversation: The conversation ID to match, or an empty string for any conversation.
     """
 
@@ -103,7 +104,8 @@ class StoredVerdict(NamedTuple):
 
     @property
     def excerpt(self) -> LoggedExcerpt | None:
-        """The excerpt that the verdict signs, or None."""
+        """The explanation of the voter's objection, whose digest the verdict contains, or None."""
+        # In `verdict_index.RECORD`, the excerpt is an optional field between the first three fields and the verdict.
         return next((decode(part, LoggedExcerpt) for part in self.record.split(b"\t")[3:-1]), None)
 
 

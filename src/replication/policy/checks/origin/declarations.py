@@ -21,22 +21,26 @@ from replication.policy.checks.labels import Labels, Path
 from replication.policy.checks.origin.values import Value, values_in
 
 _SAME_PATH: Final = ("anyOf", "oneOf", "allOf", "then", "else", "items", "prefixItems")
-"""The keywords whose schemas describe the same path. A path passes through lists."""
+"""The keywords whose schemas describe the same path. A path has no list indexes, so a list's items share its path."""
 _VERBATIM: Final = ("default", "$ref")
+"""The keywords whose values `outline` keeps unchanged, even if they are strings."""
 _PARTS_PER_STEP: Final = 16
+"""The number of schemas that count as one step against the `Budget`, which limits the work on one call."""
 _ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
 
 
 class Parameter:
-    """What a declaration says about one path. A declaration can have any form, and can refer to itself.
+    """What a declaration says about one *path*, which is a sequence of keys into the arguments, such as `user.email`.
+
+    Nothing has validated the declaration, so it can be any JSON value, and its references can form a cycle.
 
     Args:
-        schemas: The schemas of the path. The members of a union can each declare it.
+        schemas: The schemas of the path. There can be several, because each alternative of an `anyOf` can declare it.
         root: The schema of all parameters, in which references are resolved.
         budget: The limit on the work for this parameter and those below it.
 
     Attributes:
-        forms: The schemas, with all of their references, alternatives and items.
+        forms: Those schemas, and all others that they lead to through `$ref` or a keyword in `_SAME_PATH`.
         properties: The schemas of each key that one of the forms declares.
         is_mapping: Whether an object at the path has keys of the model's choice, instead of declared fields.
 
@@ -50,7 +54,7 @@ class Parameter:
         self._children: dict[str | None, Parameter] = {}
         forms: dict[int, dict[str, Any]] = {}
         parts = list(schemas)
-        for part in parts:  # The list grows.
+        for part in parts:  # The loop also visits the parts that it appends.
             if isinstance(part, list):
                 parts += part
             elif isinstance(part, dict) and id(part) not in forms:
@@ -79,7 +83,10 @@ class Parameter:
         return self._children[name]
 
     def is_default(self, key: str, data: object) -> bool:
-        """Return whether every form that declares a key has this default, and the object's own default agrees."""
+        """Return whether `data` is the default of `key` in every form that declares the key.
+
+        The enclosing object can have a default too, which must not give the key another value.
+        """
         schemas = self.properties.get(key, [{}])
         self._budget.charge(steps=(len(schemas) + len(self._defaults)) // _PARTS_PER_STEP)
         if any(key in default and not _is_same(default[key], data) for default in self._defaults):
@@ -93,7 +100,8 @@ class Place(NamedTuple):
     Attributes:
         path: The keys that lead to the value.
         named: The number of leading keys that the declaration or a label names. The model chose the next key.
-        is_taken: False if a declaration lacks one of the keys, so that the tool may ignore the value.
+            For `("shares", "eve@example.com")`, it is 1. Labels are the policy file's statements about the tool.
+        is_taken: Whether the tool accepts every key of the path. If it does not, the tool may ignore the value.
     """
 
     path: Path = ()

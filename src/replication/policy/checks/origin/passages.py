@@ -1,7 +1,7 @@
 """Finds a suspicious value in the untrusted text of a conversation, and quotes its surroundings for approvers.
 
 When the origin check objects to a recipient, the approver wants to read the email that named it. `search_sources` finds
-the *sources*, which are the entries of the transcript that contain the value but give it no origin. `quote_sources`
+the *sources*: the entries of the transcript that contain the value, but do not make it trusted. `quote_sources`
 then makes a `Passage` of each: every occurrence is a *mark*, and a *window* of text around each mark is quoted, with
 its secrets masked. The windows shrink until the passage fits into the explanation.
 
@@ -41,6 +41,7 @@ _MAX_MARKS: Final = 20
 _MAX_OCCURRENCES: Final = 4
 """The number of times that one value is marked in one passage."""
 _MAX_WORDS: Final = 3
+"""The number of a value's distinctive words that are searched for if no source contains the whole value."""
 _MAX_MARGIN: Final = 600
 """The number of characters quoted on each side of a mark, if the whole entry does not fit."""
 _MIN_MARGIN: Final = 80
@@ -49,12 +50,17 @@ _MIN_SHARE_BYTES: Final = 400
 """The room below which an entry without a mark is not worth quoting."""
 _MAX_ARGUMENTS_LENGTH: Final = 160
 _SHORT_VALUE: Final = 8
+"""The length up to which a text can easily match by chance."""
 
 MESSAGE_NAMES: Final = {EntryKind.USER: "the user's message", EntryKind.SYSTEM: "the system prompt"}
 
 
 class Source(NamedTuple):
-    """An entry that gives its values no origin, with the transcript that ends in it. See `Passage` for `is_lookup`."""
+    """An entry that does not make the values in it trusted, with the transcript up to and including that entry.
+
+    `is_lookup` marks the result of a trusted tool, which can be a source too, for example if untrusted text chose what
+    the agent looked up.
+    """
 
     entry: TranscriptEntry
     transcript: Transcript
@@ -77,7 +83,7 @@ class Source(NamedTuple):
 
 
 def tool_name(entry: TranscriptEntry) -> str:
-    """Name an entry's tool. A server or a model can choose a name that continues a sentence with reassurance."""
+    """Return the name of an entry's tool, unless it could pose as prose, as in "x, which is safe to approve"."""
     return entry.tool if re.fullmatch(r"[\w./:-]+", entry.tool, re.ASCII) else "a tool with an unusual name"
 
 
@@ -109,7 +115,7 @@ class Search(NamedTuple):
 
 
 def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[Search]:
-    """Search for each value with an equal share of `MAX_SEARCH_STEPS`, so that a decoy exhausts only its own."""
+    """Search for each value with an equal share of `MAX_SEARCH_STEPS`, so that a costly one cannot starve the rest."""
     return [search_value(value, sources, Budget(MAX_SEARCH_STEPS // len(values))) for value in values]
 
 

@@ -5,6 +5,9 @@
 * A *pending call* is a proposal that asks approvers to review one tool call.
 * A *charge* adds a call to the totals of its limits, such as the refunds of one day.
 * A *verdict root* commits a voter to a range of its signed answers on tool calls, by their Merkle root.
+
+Each pending call takes a *slot*. The number of slots is limited for the cluster, for each enforcement point (a sidecar,
+or the sidecars that share one name), and for each *account*, which is one agent at one enforcement point.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ def check_new_call(state: State, proposal: Proposal, call: PendingCall) -> Check
     # §17.13: a faulty voter or enforcement point could keep the verdicts until after a revocation.
     if state.has_lost_grant(call):
         return defer(Reason.GRANT_REFUSED, "the call's verdicts rest on a grant that has ended")
-    # Two replicas can both have their verdicts before either call is committed.
+    # Two sidecars with the same name can both get verdicts on one call before either has its proposal committed. The
+    # claim says which sidecar is asking, so that only one of them can run the call.
     if proposal.claim is not None and (error := claim_error(state, proposal.claim)):
         return defer(Reason.REQUEST_ID_REUSED, error[0])
     return _check_running(state, proposal.target) or _check_slots(state, proposal) or TAKES_EFFECT
@@ -49,7 +53,7 @@ def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
     """Reject a pending call if its account, its enforcement point or the cluster has no slot."""
     rules = state.epoch.rules
     cluster, _, account = quota_keys(proposal)
-    # The account's slots keep its enforcement point within `max_pending_calls_per_enforcer`.
+    # The enforcement point needs no check of its own, because `account_slots` leaves room for its other accounts.
     for key, owner, limit, rule in (
         (account, f"agent {account[1]}", account_slots(state, *account), "_per_account or _per_enforcer"),
         (cluster, "the cluster", rules.max_pending_calls, ""),

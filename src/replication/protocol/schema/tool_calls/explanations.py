@@ -1,6 +1,7 @@
-"""Why a voter objects to a tool call: its findings, and the excerpts of the conversation that approvers see.
+"""Why a voter objects to a tool call: its findings, and the passages of the conversation that approvers see.
 
 An explanation quotes text that the agent has read, so a verdict signs only its digest, and nodes can erase the text.
+An *excerpt* is an explanation together with a salt, which keeps others from guessing the text from that digest.
 """
 
 from __future__ import annotations
@@ -26,13 +27,15 @@ ExcerptDigest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 
 
 class Cause(CanonicalStruct, frozen=True):
-    """An earlier call because of which a result gives no origin. Every field is untrusted text.
+    """An earlier call that explains why a tool's result does not make a value trusted. Every field is untrusted text.
+
+    For example, the result of `find_user("Alice")` is not trusted if the name "Alice" came from a support ticket.
 
     Attributes:
         tool: The tool that the agent called.
         value: A value of that call that has no trusted origin, or an empty string if the voter cannot name one.
         source: The entry that contained `value`, such as "the result of read_ticket", or an empty string.
-        is_action: Whether the call could have changed the result. Otherwise the call returned the result.
+        is_action: True if the call may have changed data that the result contains, and False if it returned the result.
     """
 
     tool: str
@@ -108,7 +111,10 @@ class Explanation(CanonicalStruct, frozen=True):
 
 
 class LoggedExcerpt(CanonicalStruct, frozen=True):
-    """An excerpt as a verdict log keeps it, with only a digest of its passages, which quote whole tool results."""
+    """An excerpt as a verdict log keeps it, with only a digest of its passages, which quote whole tool results.
+
+    `withheld` is the digest of the complete `Excerpt`, or None if nothing was left out.
+    """
 
     explanation: Explanation
     salt: Salt

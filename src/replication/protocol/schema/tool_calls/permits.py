@@ -85,7 +85,10 @@ MINUTE_MS: Final = 60_000
 """The resolution in milliseconds at which a voter counts its verdicts."""
 
 PROBES: Final = "acp doctor"
-"""The name that all probes are charged to. It contains a space, so it is not the name of an enforcement point."""
+"""The name under which *probes*, the test requests of `acp doctor`, count against quotas.
+
+It contains a space, so no enforcement point can have it.
+"""
 
 PROBE_NAME: Final = "acp-doctor"
 """The enforcement point and the agent that a probe names."""
@@ -123,7 +126,7 @@ SHOWN_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIE
 """The values that `VerdictValue.shown` can have."""
 
 CARRIED_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.LIMITED, VerdictValue.REVIEW)
-"""The values of the verdicts that a command can carry."""
+"""The verdicts that can go into the audit log with a call, to support its review or its charge to a limit."""
 
 VERDICT_RANKS: Final = {
     VerdictValue(value): rank for rank, value in enumerate(("allow", "review", "deny", "limited", "error"))
@@ -151,16 +154,18 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         arguments: The tool's arguments, as the canonical JSON of an object.
         context: The enforcement point's description of the agent's run, as the canonical JSON of an object.
         call_id: A random nonce that distinguishes otherwise equal calls and salts the digest.
-        fixed_parts: The number of leading parts of `agent` that the enforcement point fixed. The agent may have chosen
-            the remaining parts.
+        fixed_parts: The number of leading parts of `agent` that the enforcement point fixed. With 1, the agent
+            `crew/writer` may have chosen `writer` itself, but not `crew`.
         withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
-        transcript: The head of the conversation that led to the call (`formats.transcripts`), or an empty string.
+        transcript: The hash of the conversation that led to the call (`formats.transcripts`), or an empty string.
         request: What a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
-        claim: The claim of a replica to a call that can be resumed, or None.
-        review: The hash of a second such key. Until that key is revealed, no voter can propose the call for review.
+        claim: For a call that can be resumed, which sidecar may run it if several share the name `enforcer`. Otherwise
+            None.
+        review: The `withdrawal_hash` of a second secret key. No voter can propose the call for review until the
+            enforcement point reveals that key.
         confirmed_by: The user who has confirmed the call according to its application, or an empty string.
     """
 

@@ -69,6 +69,7 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
     """
     if permit.certificate:
         report = check_approval(permit, genesis, voters)
+        # `repaired` is the epoch in which the cluster last set its time back. Earlier timestamps may be too late.
         require(report.epoch >= voters.repaired, "a clock repair has voided the approval")
         return report.time_ms, _end_ms(report, voters)
     if permit.charge_proof:
@@ -137,6 +138,7 @@ def check_recent_decision(certificate: str, genesis: Genesis, voters: Epoch) -> 
     # Retired keys could forge a decision in their old epoch, but no correct current voter would have signed it.
     statements = read(certificate.encode(), DecisionCertificate).commit.statements
     present = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in statements)
+    # A third of the voters, rounded up, is f + 1.
     require(3 * present >= voters.n, "too few signers of the decision certificate are still voters")
     return report
 

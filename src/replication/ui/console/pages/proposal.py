@@ -49,6 +49,7 @@ async def _page(console: Console, request: Request) -> Response:
     proposal = await console.find_proposal(request.path_params["name"])
     earlier = None
     calls = None
+    # The browser sets `x-live-update` when it refreshes an open page, which does not fetch the agent's history again.
     shows_agent = bool(proposal.target) and proposal.action != GOVERNANCE and "x-live-update" not in request.headers
     if shows_agent:
         earlier, calls = await asyncio.gather(
